@@ -137,6 +137,19 @@
       </description>
     </section>
 
+    <key name="other-site" datatype="string" required="no">
+      <description>
+        Addresses of a cluster that follows this one, or that this one follows. The storage goes over to it when it
+        is promoted.
+      </description>
+    </key>
+
+    <key name="other-site-tls" datatype="string" required="no">
+      <description>
+        The directory with the certificates for other-site, if that has another authority.
+      </description>
+    </key>
+
     <key name="token-file" datatype="string" required="no">
       <description>
         A file with this client's token, when it has no certificate: tls then names a directory with ca.crt alone.

@@ -23,8 +23,8 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #: deletes, packs, blobs. 3: how far garbage was looked for. 4: a history has a name. 5: others' entries
 #: between a large commit's fragments. 6: databases, and so snapshots, with files of the log.
 #: 7: the same with files that the log only names. 8: subscriptions, and packs that wait for them.
-#: 9: a cluster that follows another one.
-FEATURE_LEVEL = 9
+#: 9: a cluster that follows another one. 10: take-overs in an order that clients can tell.
+FEATURE_LEVEL = 10
 #: Oldest level of a cluster that this software can still be a member of. 0: as it was before there were levels.
 OLDEST_LEVEL = 0
 

@@ -26,6 +26,8 @@ OWN_FILES_LEVEL = 7
 SUBSCRIPTIONS_LEVEL = 8
 #: From this level on a cluster can follow another one.
 SITES_LEVEL = 9
+#: From this level on clients can go over to a site that has taken over, and a cluster can follow a backup.
+LINEAGE_LEVEL = 10
 
 #: Longest user, description and extension of a transaction: a Data.fs has no room for more.
 TEXT_BYTES = 65_535

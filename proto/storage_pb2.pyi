@@ -172,7 +172,7 @@ class Event(_message.Message):
     def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "name", "host", "process", "program")
+    __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "name", "host", "process", "program")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -182,6 +182,7 @@ class Hello(_message.Message):
     TAKES_PAGES_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COULD_SERVE_FIELD_NUMBER: _ClassVar[int]
+    LOOKS_OUT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
@@ -195,11 +196,12 @@ class Hello(_message.Message):
     takes_pages: bool
     history: str
     could_serve: bool
+    looks_out: bool
     name: str
     host: str
     process: int
     program: str
-    def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive")
@@ -242,7 +244,7 @@ class Welcome(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ...) -> None: ...
 
 class Leader(_message.Message):
-    __slots__ = ("term", "node_id", "address", "members", "level", "history", "past")
+    __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing")
     TERM_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +252,7 @@ class Leader(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     PAST_FIELD_NUMBER: _ClassVar[int]
+    STANDING_FIELD_NUMBER: _ClassVar[int]
     term: int
     node_id: int
     address: str
@@ -257,7 +260,8 @@ class Leader(_message.Message):
     level: int
     history: str
     past: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, term: _Optional[int] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., level: _Optional[int] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ...) -> None: ...
+    standing: Standing
+    def __init__(self, term: _Optional[int] = ..., node_id: _Optional[int] = ..., address: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., level: _Optional[int] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
     __slots__ = ("node_id", "address", "learner")
@@ -468,7 +472,7 @@ class ReadPoint(_message.Message):
     def __init__(self, last_tid: _Optional[bytes] = ...) -> None: ...
 
 class ReadTransactions(_message.Message):
-    __slots__ = ("start", "stop", "max_bytes", "at_least", "in_pieces", "position", "only_oids", "leaves_large", "packs_after")
+    __slots__ = ("start", "stop", "max_bytes", "at_least", "in_pieces", "position", "only_oids", "leaves_large", "packs_after", "with_ids")
     START_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -478,6 +482,7 @@ class ReadTransactions(_message.Message):
     ONLY_OIDS_FIELD_NUMBER: _ClassVar[int]
     LEAVES_LARGE_FIELD_NUMBER: _ClassVar[int]
     PACKS_AFTER_FIELD_NUMBER: _ClassVar[int]
+    WITH_IDS_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     stop: bytes
     max_bytes: int
@@ -487,7 +492,8 @@ class ReadTransactions(_message.Message):
     only_oids: bool
     leaves_large: bool
     packs_after: int
-    def __init__(self, start: _Optional[bytes] = ..., stop: _Optional[bytes] = ..., max_bytes: _Optional[int] = ..., at_least: _Optional[bytes] = ..., in_pieces: _Optional[bool] = ..., position: _Optional[int] = ..., only_oids: _Optional[bool] = ..., leaves_large: _Optional[bool] = ..., packs_after: _Optional[int] = ...) -> None: ...
+    with_ids: bool
+    def __init__(self, start: _Optional[bytes] = ..., stop: _Optional[bytes] = ..., max_bytes: _Optional[int] = ..., at_least: _Optional[bytes] = ..., in_pieces: _Optional[bool] = ..., position: _Optional[int] = ..., only_oids: _Optional[bool] = ..., leaves_large: _Optional[bool] = ..., packs_after: _Optional[int] = ..., with_ids: _Optional[bool] = ...) -> None: ...
 
 class Transactions(_message.Message):
     __slots__ = ("transactions", "more", "next", "position", "packed", "packs", "packs_forgotten")
@@ -524,20 +530,22 @@ class PackEvent(_message.Message):
     def __init__(self, number: _Optional[int] = ..., after: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., oids: _Optional[_Iterable[bytes]] = ..., last: _Optional[bool] = ...) -> None: ...
 
 class CommittedTransaction(_message.Message):
-    __slots__ = ("tid", "status", "user", "description", "extension", "records")
+    __slots__ = ("tid", "status", "user", "description", "extension", "records", "transaction_id")
     TID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     EXTENSION_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
     tid: bytes
     status: bytes
     user: bytes
     description: bytes
     extension: bytes
     records: _containers.RepeatedCompositeFieldContainer[StoredRecord]
-    def __init__(self, tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[StoredRecord, _Mapping]]] = ...) -> None: ...
+    transaction_id: bytes
+    def __init__(self, tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[StoredRecord, _Mapping]]] = ..., transaction_id: _Optional[bytes] = ...) -> None: ...
 
 class StoredRecord(_message.Message):
     __slots__ = ("oid", "data", "no_data", "data_tid", "blob", "large")
@@ -690,32 +698,42 @@ class Stand(_message.Message):
     def __init__(self, follow: _Optional[_Union[Follow, _Mapping]] = ..., pack: _Optional[_Union[PackEvent, _Mapping]] = ..., reached: _Optional[_Union[Reached, _Mapping]] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., told: _Optional[bytes] = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("takeover", "told")
+    __slots__ = ("takeover", "told", "oids")
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     TOLD_FIELD_NUMBER: _ClassVar[int]
+    OIDS_FIELD_NUMBER: _ClassVar[int]
     takeover: bytes
     told: bool
-    def __init__(self, takeover: _Optional[bytes] = ..., told: _Optional[bool] = ...) -> None: ...
+    oids: int
+    def __init__(self, takeover: _Optional[bytes] = ..., told: _Optional[bool] = ..., oids: _Optional[int] = ...) -> None: ...
 
 class Stop(_message.Message):
-    __slots__ = ("takeover", "site", "common")
+    __slots__ = ("takeover", "site", "common", "promoted")
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     SITE_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_FIELD_NUMBER: _ClassVar[int]
     takeover: bytes
     site: str
     common: bytes
-    def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ...) -> None: ...
+    promoted: int
+    def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ..., promoted: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("following", "site", "history")
+    __slots__ = ("following", "site", "history", "origin", "promoted", "with_ids")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     SITE_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_FIELD_NUMBER: _ClassVar[int]
+    WITH_IDS_FIELD_NUMBER: _ClassVar[int]
     following: bytes
     site: str
     history: str
-    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ...) -> None: ...
+    origin: str
+    promoted: int
+    with_ids: bool
+    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ..., with_ids: _Optional[bool] = ...) -> None: ...
 
 class Reached(_message.Message):
     __slots__ = ("complete", "behind", "whole_from")
@@ -728,7 +746,7 @@ class Reached(_message.Message):
     def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common")
+    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage")
     SITE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -740,6 +758,7 @@ class Standing(_message.Message):
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
     site: str
     following: bytes
     history: str
@@ -751,7 +770,26 @@ class Standing(_message.Message):
     stopped: bool
     takeover: bytes
     common: bytes
-    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ...) -> None: ...
+    lineage: Lineage
+    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ...) -> None: ...
+
+class Lineage(_message.Message):
+    __slots__ = ("origin", "promoted", "other", "whole", "oids", "with_ids", "without_ids")
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    PROMOTED_FIELD_NUMBER: _ClassVar[int]
+    OTHER_FIELD_NUMBER: _ClassVar[int]
+    WHOLE_FIELD_NUMBER: _ClassVar[int]
+    OIDS_FIELD_NUMBER: _ClassVar[int]
+    WITH_IDS_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_IDS_FIELD_NUMBER: _ClassVar[int]
+    origin: str
+    promoted: int
+    other: int
+    whole: bool
+    oids: int
+    with_ids: bool
+    without_ids: bytes
+    def __init__(self, origin: _Optional[str] = ..., promoted: _Optional[int] = ..., other: _Optional[int] = ..., whole: _Optional[bool] = ..., oids: _Optional[int] = ..., with_ids: _Optional[bool] = ..., without_ids: _Optional[bytes] = ...) -> None: ...
 
 class BlobChunk(_message.Message):
     __slots__ = ("upload_id", "offset", "data", "crc32c")

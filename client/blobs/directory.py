@@ -58,6 +58,7 @@ class BlobDirectory:
         cluster_id: str,
         fetch: Fetch,
         *,
+        histories: Collection[str] = (),
         sums: Sums | None = None,
         shared: bool = False,
         size: int | None = None,
@@ -79,7 +80,7 @@ class BlobDirectory:
         self._bound: Bound | None = None
         try:
             _try_out(self._unfinished, base)
-            _claim(base, cluster_id, self._unfinished)
+            _claim(base, cluster_id, histories, self._unfinished)
             stated = _write_once(base / files.LAYOUT_MARKER, layout, self._unfinished)
             self._fshelper = files.FilesystemHelper(str(base), stated if shared else NAME)
             self.fshelper.create()
@@ -330,10 +331,12 @@ def _try_out(workshop: UnfinishedBlobs, base: Path) -> None:
         raise OSError(error.errno, why, str(base)) from error
 
 
-def _claim(base: Path, cluster_id: str, workshop: UnfinishedBlobs) -> None:
-    """Marks a new directory with the cluster's id, and checks that of an old one."""
+def _claim(base: Path, cluster_id: str, histories: Collection[str], workshop: UnfinishedBlobs) -> None:
+    """Marks a new directory with the cluster's id, and checks that of an old one. That of another cluster will do
+    if it has one of the `histories`: it is another site of the same database."""
     theirs = _write_once(base / CLUSTER_MARKER, cluster_id, workshop)
-    if theirs != cluster_id:
+    marker = base / HISTORY_MARKER
+    if theirs != cluster_id and not (marker.exists() and marker.read_text().strip() in histories):
         raise WrongCluster(f"the blob directory {base} has blobs of cluster {theirs}, not of {cluster_id}")
 
 

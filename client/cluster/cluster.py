@@ -25,13 +25,15 @@ from ..flows import policy
 from ..flows.bodies import Body
 from ..flows.cluster_errors import (
     ClientDisconnected,
+    ClusterError,
     CommitOutcomeUnknown,
     EmbeddedError,
     NotResumed,
     RequestRefused,
 )
 from ..flows.policy import Answer, Broken, Call, Flow, Happened, Send, Signal, Step
-from ..flows.refusals import unreached
+from ..flows.promotions import Site
+from ..flows.refusals import once_sent, unreached
 from .addresses import parse_addresses
 from .client_metrics import Metrics
 from .commit_spans import Tracing
@@ -40,6 +42,7 @@ from .embedded_replica import LocalReplicas, Revision
 from .feed import Feed
 from .introduction import introduction
 from .lines import TAKEN, Lines
+from .lookout import OtherSite
 from .loop import Arrival, LoopUse, Result, Waiter, run_in_loop, shared_loop
 from .newest import OPEN_SECONDS, Newest
 from .piping import Pipe
@@ -49,6 +52,7 @@ from .replicas import Replicas, Running, Surroundings
 log = logging.getLogger(__name__)
 
 SILENT_SECONDS = 3.0  # without a node, until a client that opens logs that it waits
+LOOK_SECONDS = 2.0  # for the other site's answer when a client opens: that one may have been promoted
 QUORUM_SECONDS = 5.0  # for a leader's answer when a client opens; then it starts with the replicas in reach
 CATCH_UP_SECONDS = 5.0  # for replicas to apply what is committed
 LEVEL_SECONDS = 5.0  # for members to agree on a feature level
@@ -65,6 +69,7 @@ class Cluster:
     waits for a replica or a leader before ClientDisconnected.
     `commit_timeout`: how long the client asks for the outcome of a sent commit before CommitOutcomeUnknown.
     `access`: how it connects; None: in plain text. `zone`: replicas there are read from if there are any.
+    `other_site`: nodes of the cluster that the client goes over to when that is promoted, by `other_access`.
     """
 
     #: Whether `put_file` may succeed.
@@ -87,6 +92,8 @@ class Cluster:
         access: Access | None = None,
         zone: str = "",
         exclusive: bool = False,
+        other_site: str | Iterable[str] = (),
+        other_access: Access | None = None,
     ) -> None:
         directory = embedded_directory(addresses)
         self._loop = shared_loop(lends=directory is not None)
@@ -97,6 +104,11 @@ class Cluster:
             None if directory is None else Embedded(directory, self._node_ended, limits, exclusive=exclusive)
         )
         self.addresses = parse_addresses(addresses) if self._embedded is None else (self._embedded.address,)
+        if other_site and self._embedded is not None:
+            raise ValueError("other_site is for clusters: an embedded database has one place")
+        other = OtherSite(parse_addresses(other_site), partial(dial, access=other_access)) if other_site else None
+        if other is not None and (both := sorted({*other.addresses} & {*self.addresses})):
+            raise ValueError(f"other_site: {both[0]} is named for both sites")
         given, name = name, name or ",".join(self.addresses)
         self.metrics = Metrics(name, registry)
         self.feed = Feed()
@@ -126,6 +138,7 @@ class Cluster:
             zone=zone if self._embedded is None else "",
             changed=self._changed,
             looked=self._look,
+            other=other,
         )
         self._replicas.table.first = own.random
         self.context = self._replicas.context  # of flows
@@ -145,6 +158,11 @@ class Cluster:
     def history(self) -> str:
         """The name of the database's history (docs/architecture.md); empty while it has none."""
         return self._replicas.history
+
+    @property
+    def site(self) -> Site:
+        """What the nodes say of the cluster's place among sites."""
+        return self._replicas.site or Site(self.cluster_id, self.limits.leader)
 
     @property
     def limits(self) -> pb.Welcome:
@@ -187,18 +205,7 @@ class Cluster:
                 run_in_loop(lambda: self._replicas.resume(since, history))
                 self.feed.start(since, self._name)
             run_in_loop(self._replicas.start)
-            tell = time.monotonic() + SILENT_SECONDS
-            while True:
-                self._news.clear()
-                if run_in_loop(self._replicas.reached):
-                    break
-                now = time.monotonic()
-                if now >= deadline:
-                    raise ClientDisconnected(f"no node could be reached: {self.unreached()}")
-                if now >= tell:
-                    tell = deadline
-                    log.warning("no node is reached yet, trying for %.0f s: %s", deadline - now, self.unreached())
-                self._news.wait(min(tell, deadline) - now)
+            self._reach(deadline)
             wait = max(0.2, min(QUORUM_SECONDS, deadline - time.monotonic()))
             try:
                 tid = self.read_point(wait)
@@ -215,6 +222,23 @@ class Cluster:
         except BaseException:
             self.close()
             raise
+
+    def _reach(self, deadline: float) -> None:
+        """Waits for a first node, and briefly for a word of the other site."""
+        begun = time.monotonic()
+        tell, look = begun + SILENT_SECONDS, min(begun + LOOK_SECONDS, deadline)
+        while True:
+            self._news.clear()
+            reached, looked = run_in_loop(lambda: (self._replicas.reached(), self._replicas.has_looked()))
+            now = time.monotonic()
+            if reached and (looked or now >= look):
+                return
+            if now >= deadline:
+                raise ClientDisconnected(f"no node could be reached: {self.unreached()}")
+            if now >= tell:
+                tell = deadline
+                log.warning("no node is reached yet, trying for %.0f s: %s", deadline - now, self.unreached())
+            self._news.wait((look if reached else min(tell, deadline)) - now)
 
     def close(self) -> None:
         """Ends all streams. Waiting calls, also `open`, raise ClientDisconnected. May be called twice."""
@@ -466,7 +490,9 @@ class Cluster:
             event, address = self._run("finish" if voted_at else "commit", flow, era)
         except CommitOutcomeUnknown as unknown:
             unknown.transaction_id, unknown.body, unknown.era = transaction_id, body, era
-            raise
+            if era is None or era == self.feed.accepted_era:
+                raise
+            return self.outcome(unknown)
         committed, leader = event.committed, self._replicas.table.replicas.get(address)
         if committed.previous and self.votes_by_trip:  # a node in this process tells all its storages at once
             self.feed.committed(committed.tid, committed.previous, now)
@@ -475,6 +501,17 @@ class Cluster:
         self.metrics.commits.inc()
         self.wanted += committed.wanted
         return committed.tid
+
+    def outcome(self, unknown: CommitOutcomeUnknown) -> bytes:
+        """Asks again for a commit: its tid. RequestRefused, NotTakenOver: it is not committed. Else
+        CommitOutcomeUnknown."""
+        identity, body, era = unknown.transaction_id, unknown.body, unknown.era
+        try:
+            if era is None or era == self.feed.accepted_era:
+                return self.commit(identity, body, era=era)
+            return self._run("finish", self._replicas.outcome(identity, era, self.commit_timeout))[0].committed.tid
+        except ClusterError as error:
+            raise once_sent(error, identity, body, era) from error.__cause__
 
     def tell(self, address: str, call: Call) -> None:
         """Sends `call` to `address` (empty: to the leader) if there is a stream, and ignores the answer."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from raftstorage.proto.system.threads import leave_signals, under_gevent
 from raftstorage.proto.tids import Z64
 
-from ..flows.cluster_errors import ClientDisconnected, DeliveryFailed
+from ..flows.cluster_errors import ClientDisconnected, DeliveryFailed, SetBack
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +44,8 @@ class Feed:
         self.last = Z64
         #: How often the nodes were set back to a copy: as accepted, and as delivered.
         self.accepted_era = self.era = 0
+        #: After a set-back: tids in (first, second] were accepted, and are gone.
+        self.void = Z64, Z64
         self.sink: Sink | None = None
         #: Called for every change before the sink, and for this client's own transactions, which the sink does not
         #: get.
@@ -59,6 +61,7 @@ class Feed:
         self.held: Collection[bytes] | None = None  # oids, from `hold` on until `release`
         self._held_tid: bytes | None = None
         self._own = Z64, 0  # the newest that `committed` took, and its era
+        self._answered = Z64, 0  # likewise, that it was told of
         self._failures = 0  # in a row
         self._error: BaseException | None = None
         self._closed = False
@@ -87,6 +90,7 @@ class Feed:
     def committed(self, tid: bytes, previous: bytes, era: int) -> None:
         """What is held was committed as `tid`, right behind `previous`. With nothing missing up to there, `finish`
         waits for no stream. `era`: `accepted_era` when it was sent."""
+        self._answered = tid, era
         if self.newest >= previous:
             self._own = tid, era
 
@@ -98,6 +102,7 @@ class Feed:
     def set_back(self, tid: bytes) -> None:
         """The nodes were set back to `tid`: changes go on from there."""
         self._queue.append((tid, Break.SET_BACK))
+        self.void = tid, max(self.newest, self.void[1])
         self.accepted_era += 1
         self.accepted = tid
         self._wake.set()
@@ -135,6 +140,7 @@ class Feed:
 
         No other thread sees `tid` before the callback returns. ClientDisconnected: the earlier changes did not
         arrive in `timeout` seconds; the callback was called nevertheless, since the transaction is committed.
+        SetBack: the nodes that have committed it were left since, and the callback was not called.
         """
         try:
             with self.lock:
@@ -144,8 +150,10 @@ class Feed:
                 arrived = self.accepted >= tid or self._own == (tid, self.accepted_era)
                 if not arrived:
                     self.held = None
-                    arrived = self._wait(lambda: self.accepted >= tid, timeout)
+                    arrived = self._wait(lambda: self.accepted >= tid or self._is_void(tid), timeout)
                     self._pump()
+                if self.accepted_era and self._is_void(tid):
+                    raise SetBack("the changes before it did not arrive: its nodes were set back, or left")
                 callback(tid)
                 if not arrived:
                     raise ClientDisconnected("committed, but the changes before it did not arrive in time")
@@ -166,6 +174,10 @@ class Feed:
                     self._moved.notify_all()
         finally:
             self.release()
+
+    def _is_void(self, tid: bytes) -> bool:
+        answered, era = self._answered
+        return answered == tid > self.void[0] and era != self.accepted_era
 
     def close(self) -> None:
         """Stops delivering, and wakes all waiting threads."""

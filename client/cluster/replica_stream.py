@@ -55,6 +55,19 @@ class Owner(Protocol):
         """An event without a request, or a failure, before the request's callback is called."""
 
 
+class _Nobody:
+    """Owns a connection that was left, until it is closed."""
+
+    def hello(self) -> pb.Hello:
+        raise EOFError("the client has left this site")
+
+    def up(self, connection: Connection, welcome: pb.Welcome) -> None:
+        raise EOFError("the client has left this site")
+
+    def down(self, connection: Connection, error: BaseException | None) -> None: ...
+    def event(self, connection: Connection, event: pb.Event) -> None: ...
+
+
 class Stream(Protocol):
     """The client's side of a Session stream, as `grpc.aio` has it. `read` returns EOF at the end."""
 
@@ -125,6 +138,12 @@ class Connection:
         second, self._second = self._second, None
         if second is not None:
             await asyncio.wait({second})
+
+    def leave(self) -> None:
+        """Before `close`, which takes some turns of the loop: from now on the owner hears nothing of this stream,
+        and nothing is sent on it or on its lines."""
+        self._owner = _Nobody()
+        self.replica.connected, self.replica.way = False, None
 
     def send(self, call: Call, callback: Callback | None) -> TakeBack | None:
         """Queues a request, and returns how to withdraw it; None: there is no stream. Without a callback the
@@ -332,7 +351,7 @@ class Connection:
         except BaseException:
             self.replica.connected = False
             raise
-        if isinstance(stream, Dialled) and first.welcome.session:
+        if isinstance(stream, Dialled) and first.welcome.session and self.replica.connected:
             metadata = {**stream.way.metadata, SESSION_KEY: first.welcome.session}
             self.replica.way = stream.way._replace(metadata=metadata)
         for event in events:

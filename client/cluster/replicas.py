@@ -10,7 +10,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,15 +25,18 @@ from ..flows.cluster_errors import (
     AccessDenied,
     ClientDisconnected,
     ClusterError,
+    NotTakenOver,
     ProtocolMismatch,
     SetBack,
     WrongCluster,
 )
 from ..flows.policy import Answer, Broken, Call, Flow, Happened, Replica, Send, Signal, Step
+from ..flows.promotions import Site, has_all, succeeds
 from .addresses import parse_addresses
 from .call_parts import TakeBack
 from .client_metrics import Metrics, Standing
 from .feed import Feed
+from .lookout import Lookout, OtherSite
 from .loop import Result
 from .replica_stream import Connection, Dial, dial
 
@@ -44,7 +47,7 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 CHECK_SECONDS = 0.5
 #: How long all replicas in reach may lack the newest transaction; followers of a lost leader get it sooner.
 LACK_SECONDS = 1.0
-SET_BACK = "the nodes were set back to a copy meanwhile"
+SET_BACK = "the nodes were set back to a copy meanwhile, or another site has taken over that may lack something"
 #: Requests that are withdrawn, if they have not been sent yet, when the flow ends or asks another replica.
 _TAKEN_BACK = frozenset({"vote", "commit", "finish"})
 
@@ -61,8 +64,8 @@ class Surroundings:
 
 class Replicas:
     """`changed` is called when a replica is connected, lost, or refuses this client, or another one leads;
-    `looked` twice a second, after a look at all connections. `introduction`: more for each Hello. Else as
-    `Cluster`."""
+    `looked` twice a second, after a look at all connections. `introduction`: more for each Hello. `other`: the
+    site that the client goes over to when that is promoted. Else as `Cluster`."""
 
     def __init__(
         self,
@@ -77,16 +80,18 @@ class Replicas:
         zone: str = "",
         changed: Callable[[], None] = lambda: None,
         looked: Callable[[], None] = lambda: None,
+        other: OtherSite | None = None,
     ) -> None:
         self.addresses = addresses
         self.cluster_id = ""
         self.history = ""  # the name of the database's history; empty while it has none
         self.limits = pb.Welcome()
+        self.site: Site | None = None  # None: no node was reached yet
         self.table = policy.ReplicaTable(zone=zone)
         #: For calls' flows, which `launch` runs.
         self.context = policy.Context(
             self.table, surroundings.clock, surroundings.random, metrics.retry, metrics.count_refusal
-        )
+        )._replace(two_sites=other is not None)
         self.connections: dict[str, Connection] = {}
         self._told_of_zone = False
         self.refused: dict[str, ClusterError] = {}  # by address: replicas that refuse this client for good
@@ -107,6 +112,9 @@ class Replicas:
         self._closed = False
         self._over: type[ClusterError] | None = None  # after `fail`: the error of every call, and its text
         self._why = ""
+        self._came = Z64  # the newest tid when the client came to this site
+        self._known_era = 0  # what was committed from this era of the feed on is known here by its id
+        self._lookout = None if other is None else self._look_out(other)
 
     # ---- life ------------------------------------------------------------------------------------------
 
@@ -114,16 +122,21 @@ class Replicas:
         """Dials all addresses, unless it was stopped already."""
         if self._closed:
             return
+        self._dial_all()
+        self._check()
+
+    def _dial_all(self) -> None:
         for address in self.addresses:
             self._connect(address)
-        self._check()
+        for each in self._lookouts():
+            each.start()
 
     def reached(self) -> bool:
         """Whether a replica is connected. Raises the error of `fail`, or a refusal if all replicas refuse."""
         if self._over is not None:
             raise self._over(self._why)
         connected = bool(self.table.connected())
-        if not connected and len(self.refused) == len(self.connections):
+        if not connected and len(self.refused) == len(self.connections) and self.has_looked():
             raise next(iter(self.refused.values()))
         return connected
 
@@ -134,7 +147,7 @@ class Replicas:
         if not connected and tid == Z64:
             raise ClientDisconnected("the last replica in reach was lost")
         self._feed.accepted = max([tid, *(replica.applied for replica in connected)])
-        self._started = True
+        self._started, self._came = True, self._feed.accepted
         return self._feed.accepted
 
     def resume(self, tid: bytes, history: str) -> None:
@@ -142,7 +155,7 @@ class Replicas:
         the cache file of an earlier process ends."""
         self._feed.accepted = tid
         self.history = history
-        self._started = True
+        self._started, self._came = True, tid
 
     def applied(self) -> bytes:
         """The newest tid that a connected replica is known to have applied."""
@@ -156,7 +169,7 @@ class Replicas:
         if self._checker is not None:
             self._checker.cancel()
         self.fail(ClientDisconnected("the storage is closed"))
-        connections = list(self.connections.values())
+        connections = [*self.connections.values(), *self._lookouts()]
         self.connections.clear()
         return [connection.close() for connection in connections]
 
@@ -178,7 +191,7 @@ class Replicas:
     def _check(self) -> None:
         self._checker = self._loop.call_later(CHECK_SECONDS, self._check)
         now = self._loop.time()
-        for connection in self.connections.values():
+        for connection in (*self.connections.values(), *self._lookouts()):
             connection.check(now)
         self._check_newest(now)
         self._looked()
@@ -194,6 +207,56 @@ class Replicas:
             for each in connected:
                 if each.after_tid < seen:
                     each.reset()
+
+    # ---- the other site --------------------------------------------------------------------------------
+
+    def _look_out(self, other: OtherSite) -> Lookout:
+        return Lookout(other, self.hello(), self._surroundings.random, self._loop, self._heed_sites)
+
+    def _lookouts(self) -> Sequence[Connection]:
+        return () if self._lookout is None else self._lookout.connections
+
+    def has_looked(self) -> bool:
+        """Whether the other site has answered or failed to, if there is one."""
+        return self._lookout is None or self._lookout.has_looked
+
+    def _heed_sites(self) -> None:
+        """Goes over to the other site if that was promoted."""
+        lookout = self._lookout
+        if lookout is None or self._closed:
+            return
+        # Until its own site has answered or failed to, a client cannot know which one was promoted last.
+        is_early = self.site is None and not all(each.trouble for each in self.table.replicas.values())
+        if lookout.site is not None and not is_early and succeeds(lookout.site, self.site):
+            self._go_over(lookout.other, lookout.site)
+        else:
+            self._changed()
+
+    def _go_over(self, other: OtherSite, theirs: Site) -> None:
+        mine, left = self.site, OtherSite(self.addresses, self._surroundings.dial)
+        for each in (*self.connections.values(), *self._lookouts()):
+            each.leave()
+            self._close(each)
+        for state in (self.connections, self.table.replicas, self.refused):
+            state.clear()
+        self.table.forget_leader()
+        self.addresses, self._surroundings = other.addresses, replace(self._surroundings, dial=other.dial)
+        self.site = theirs
+        if mine is not None:  # else a cache file's history is to be judged by the nodes
+            self.cluster_id, self.history = theirs.cluster_id, theirs.leader.history
+        where, has_ids = ",".join(other.addresses), theirs.lineage.without_ids <= self._came
+        if mine is not None and self._started and not (has_ids and has_all(theirs, mine)):
+            common, seen = theirs.standing.common, self._feed.newest
+            gone = f"; it lacks what was seen after that, up to {seen.hex()}" if seen > common else ""
+            log.warning("going over to %s, which has taken over at transaction %s%s", where, common.hex(), gone)
+            self._set_back(common, has_ids=has_ids)
+        else:
+            log.log(
+                logging.WARNING if self._started else logging.INFO, "going over to %s, which is written to", where
+            )
+        self._lookout, self._came = self._look_out(left), self._feed.newest
+        self._dial_all()
+        self._tell_all()
 
     # ---- what connections tell ------------------------------------------------------------------------
 
@@ -248,6 +311,12 @@ class Replicas:
             self._told_of_zone = True
             log.warning("%s", strange)
         self._tell_all()
+        self._hear_of_site(welcome.leader)
+
+    def _hear_of_site(self, leader: pb.Leader) -> None:
+        told = Site(self.cluster_id, leader)
+        self.site = told if self.site is None else self.site.or_newer(told)
+        self._heed_sites()
 
     def _awaited(self, connection: Connection) -> bool:
         """Whether nothing has come yet from another address than this one, neither an answer nor a failure."""
@@ -303,9 +372,15 @@ class Replicas:
             mine,
             seen.hex(),
         )
-        self.history, self.limits = leader.history, pb.Welcome()
+        self.history, self.limits, self.site = leader.history, pb.Welcome(), None
         connection.after_tid = welcome.last_tid  # what its Hello named is of the past that is gone
-        self._feed.set_back(welcome.last_tid)
+        self._set_back(welcome.last_tid, has_ids=False)
+
+    def _set_back(self, tid: bytes, *, has_ids: bool) -> None:
+        """`has_ids`: what the nodes have of this client's commits they know by its id."""
+        if not has_ids:
+            self._known_era = self._feed.accepted_era + 1
+        self._feed.set_back(tid)
         for running in list(self._running):  # they read transactions that are gone, or depend on them
             running.fail(SetBack(SET_BACK))
 
@@ -322,6 +397,7 @@ class Replicas:
         if not self._closed:
             self._metrics.disconnects.inc()
         self._tell_all()
+        self._heed_sites()
 
     def event(self, connection: Connection, event: pb.Event) -> None:
         replica = connection.replica
@@ -338,6 +414,8 @@ class Replicas:
                     continue
                 oids, connection.begun = connection.begun, []
             self.changed(replica, one.tid, oids)
+        if leader is not None:
+            self._hear_of_site(leader)
 
     def changed(self, replica: Replica, tid: bytes, oids: Sequence[bytes]) -> None:
         """`replica` tells of a transaction."""
@@ -382,7 +460,10 @@ class Replicas:
 
     def _drop(self, address: str) -> None:
         del self.table.replicas[address]
-        task = self._loop.create_task(self.connections.pop(address).close())
+        self._close(self.connections.pop(address))
+
+    def _close(self, connection: Connection) -> None:
+        task = self._loop.create_task(connection.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
@@ -456,6 +537,20 @@ class Replicas:
             start_at=voted_at,
             committing=True,
         )
+
+    def outcome(self, transaction_id: bytes, era: int, timeout: float) -> Flow:
+        """Asks for a commit of an earlier `era`, which is not sent again: it may have read what is gone.
+        NotTakenOver. SetBack: the nodes cannot tell."""
+        if era < self._known_era:
+            raise SetBack(SET_BACK)
+        event = yield from policy.lead(
+            self.context, Call("finish", pb.Finish(transaction_id=transaction_id)), timeout
+        )
+        if event.failure.reason == pb.UNKNOWN_VOTE:
+            raise NotTakenOver("another site has taken over, and does not have this commit")
+        if event.HasField("failure"):
+            raise ClientDisconnected(event.failure.message)
+        return event
 
     def level(self, level: int, timeout: float) -> Flow:
         """Waits until all members support `level`. Answers with a Leader that has their level."""

@@ -60,6 +60,8 @@ OPTIONS: dict[str, Callable[[str], Any]] = {
     "pack_gc": boolean,
     "tls": str,
     "token_file": str,
+    "other_site": lambda text: servers([text]),
+    "other_site_tls": str,
     "max_record_bytes": number_of_bytes,
     "max_transaction_bytes": number_of_bytes,
     "exclusive": boolean,

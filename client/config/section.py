@@ -24,6 +24,8 @@ class RaftStorageSection(BaseConfig):  # type: ignore[misc]
                 raise ValueError("tls and <ssl> both name certificates: give one of them")
             self.options["tls"] = config.ssl
         self._idle = translate({name: texts[-1] for name, texts in config.others.items()}, self.options)
+        if config.other_site is not None:
+            self.options["other_site"] = servers([config.other_site])
         if bool(config.server) == bool(config.directory):
             raise ValueError("<raftstorage> wants either `server` or `directory`")
         self.addresses: str | tuple[str, ...] = (

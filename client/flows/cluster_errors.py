@@ -30,6 +30,10 @@ class SetBack(ClientDisconnected):
     changed."""
 
 
+class NotTakenOver(SetBack):
+    """A commit was sent to a site, and the one that has taken over does not have it. Nothing was changed there."""
+
+
 class StorageBusy(ClientDisconnected):
     """The cluster was overloaded, and refused the call until its deadline. Nothing was changed.
 

@@ -306,7 +306,8 @@ def bytes_asked(call: Call) -> int:
 class Context(NamedTuple):
     """What all flows of a client share. `clock`: monotonic seconds. `retry` counts the requests that are sent
     again, by the name of their call; `count_refusal` the answers that put a call off, by their reason.
-    `full_seconds`: how long a call waits at most for room on a full disk."""
+    `full_seconds`: how long a call waits at most for room on a full disk. `two_sites`: the client has named
+    another site, and a write waits for that one while its own takes none."""
 
     table: ReplicaTable
     clock: Callable[[], float]
@@ -314,6 +315,7 @@ class Context(NamedTuple):
     retry: Callable[[str], None] = lambda call: None
     count_refusal: Callable[[int], None] = lambda reason: None
     full_seconds: float = math.inf
+    two_sites: bool = False
 
 
 class Backoff:
@@ -502,7 +504,11 @@ def lead(
                             deadline = min(deadline, clock() + context.full_seconds)
                     if reason in NO_VOTE and again is not None and current is call:
                         asked.discard(target.address)
-                    elif reason in RETRY_LEAD or (committing and reason in UNSURE):
+                    elif (
+                        reason in RETRY_LEAD
+                        or (committing and reason in UNSURE)
+                        or (context.two_sites and reason == pb.READ_ONLY)
+                    ):
                         pause = reason != pb.NOT_LEADER or table.leader() in (None, target)
                         if reason != pb.NOT_LEADER:
                             asked.discard(target.address)

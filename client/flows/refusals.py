@@ -11,6 +11,7 @@ from .cluster_errors import (
     ClientDisconnected,
     ClusterError,
     CommitOutcomeUnknown,
+    NotTakenOver,
     RequestRefused,
     StorageBusy,
     StorageFull,
@@ -25,7 +26,7 @@ TOO_MUCH = frozenset({pb.BUSY, pb.STORAGE_FULL})
 #: whole transaction has to be sent again, and is checked for conflicts again.
 NO_VOTE = frozenset({pb.UNKNOWN_VOTE, pb.LEASE_EXPIRED})
 #: A request refused with one of these has changed nothing, and never will.
-NOTHING_DONE = TOO_MUCH | NO_VOTE | {pb.NOT_LEADER}
+NOTHING_DONE = TOO_MUCH | NO_VOTE | {pb.NOT_LEADER, pb.READ_ONLY}
 
 
 #: Calls whose names users do not know.
@@ -56,6 +57,8 @@ def refused(failure: pb.Failure, kind: str, table: ReplicaTable | None = None) -
         return StorageFull(f"{kind} was refused{by}: {failure.message}")
     if failure.reason == pb.BUSY:
         return StorageBusy(f"{kind} was refused: {failure.message}")
+    if failure.reason == pb.READ_ONLY:
+        return RequestRefused(failure)
     return ClientDisconnected(f"no leader answered {kind} in time{_no_leader(table) if table is not None else ''}")
 
 
@@ -118,7 +121,7 @@ def once_sent(
 ) -> ClusterError:
     """What ends a commit in place of `error` after a request that may have succeeded. Only a node's refusal says
     for certain that nothing was changed."""
-    if isinstance(error, RequestRefused | CommitOutcomeUnknown):
+    if isinstance(error, RequestRefused | NotTakenOver | CommitOutcomeUnknown):
         return error
     text = f"the commit was sent, and may have succeeded: {error}"
     return CommitOutcomeUnknown(text, transaction_id, body, era)

@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from raftstorage.proto import LINEAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.words.names import time_of
@@ -81,9 +82,10 @@ class Follower:
         last = here.read_point()
         if last != Z64 and (standing.following or standing.stopped):
             self._check(last)
-        if (standing.site, standing.history) != (self._where, site.history) or not standing.following:
-            follow = pb.Follow(following=os.urandom(16), site=self._where, history=site.history)
-            standing = stand(here, pb.Stand(follow=follow))
+        follow = pb.Follow(following=os.urandom(16), site=self._where, history=site.history)
+        follow.origin, follow.promoted = site.site.origin, site.site.lineage.promoted
+        follow.with_ids = site.reaches(LINEAGE_LEVEL)
+        standing = stand(here, pb.Stand(follow=follow))
         self._following, self._last, self._packs = standing.following, last, standing.packs
         self._name = f"site {here.cluster_id[:8]}"
         subscribe(site, self._name, last)  # packs wait from now on
@@ -179,6 +181,7 @@ def tell_left(site: Cluster, here: Cluster, standing: pb.Standing) -> None:
     """Has a site stop that `here` has taken over from without its answer. StandingRefused: as when somebody has
     opened it again."""
     stop = pb.Stop(takeover=standing.takeover, site=addresses_of(here), common=standing.common)
+    stop.promoted = standing.lineage.promoted
     stand(site, pb.Stand(stop=stop))
     stand(here, pb.Stand(told=standing.takeover))
     log.warning("%s has stopped: it knows now that this cluster has taken over", standing.site)

@@ -27,7 +27,7 @@ def news(site: Cluster, last: bytes, packs: int, point: bytes) -> Iterator[News]
     stop = after(point)  # a pack behind a transaction comes with the next tid
     whole_from = last
     while last <= point:
-        for page in transaction_pages(site, after(last), stop, point, packs_after=packs):
+        for page in transaction_pages(site, after(last), stop, point, packs_after=packs, with_ids=True):
             if page.packed > max(last, whole_from):
                 whole_from = page.packed
                 yield whole_from

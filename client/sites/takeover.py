@@ -24,12 +24,12 @@ def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes) -> byte
     follower = Follower(site, here, where)
     follower.begin()
     follower.bring(everything=True)
-    stand(site, pb.Stand(stop=pb.Stop(takeover=takeover, site=addresses_of(here))))
+    stopped = stand(site, pb.Stand(stop=pb.Stop(takeover=takeover, site=addresses_of(here))))
     try:
         last = follower.bring(everything=True)
     except ClusterError as error:
         raise NotAllHere(str(error)) from error
-    stand(here, pb.Stand(open=pb.Open(takeover=takeover, told=True)))
+    stand(here, pb.Stand(open=pb.Open(takeover=takeover, told=True, oids=stopped.lineage.oids)))
     return last
 
 

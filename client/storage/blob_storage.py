@@ -44,10 +44,12 @@ class BlobStorage:
         zope.interface.alsoProvides(self, interfaces.IBlobStorage, interfaces.IBlobStorageRestoreable)
 
         def open_for(cluster: Cluster) -> BlobDirectory:
+            site = cluster.site
             directory = BlobDirectory(
                 path,
                 cluster.cluster_id,
                 self._fetch,
+                histories=site.names,
                 sums=self._sums,
                 shared=shared,
                 size=size,
@@ -55,7 +57,7 @@ class BlobStorage:
                 patience=patience,
             )
             try:
-                directory.belongs_to(cluster.history, cluster.limits.leader.past)
+                directory.belongs_to(site.origin, site.names)
             except BaseException:
                 directory.close()
                 raise

@@ -218,8 +218,11 @@ def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopies, following: b
     limit = limits.max_transaction_bytes
     if limit and size > limit:
         raise transaction_too_large(f"transaction {transaction.tid.hex()}", size, len(records), limit)
-    placeless = {oid: _without_place(record) for oid, record in records.items()} if with_blobs else None
-    identity = _identity(body if placeless is None else body_of(placeless))
+    # Under its own id a client can ask for it at this site, if the answer of the other one was lost.
+    identity = getattr(transaction, "transaction_id", b"") if following else b""
+    if not identity:
+        placeless = {oid: _without_place(record) for oid, record in records.items()} if with_blobs else None
+        identity = _identity(body if placeless is None else body_of(placeless))
     return _Restore(transaction.tid, commit(identity, body), size, uploads)
 
 

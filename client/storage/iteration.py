@@ -49,6 +49,7 @@ class CommittedTransaction(TransactionRecord):
             message.description,
             message.extension,
         )
+        self.transaction_id = message.transaction_id
         self._records = message.records
         self._rest = rest
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import islice
@@ -11,6 +12,7 @@ from raftstorage.proto.tids import Z64, after, preceding
 
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
+from ..cluster.replicas import SET_BACK
 from ..flows.cluster_errors import ClusterError, RequestRefused
 from ..interrupted import refuse_in_zodb
 from ..zodb import POSException
@@ -30,6 +32,7 @@ class Loading:
     cache: RecordCache
     _ahead: ReadAhead | None  # None: each load has its answer in this process
     _packed_away: Callable[[bytes], None]
+    _begun_in: threading.local
 
     def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
         """The newest revision before `tid`: (data, serial, next serial or None). None: the object is newer, or
@@ -40,6 +43,8 @@ class Loading:
         """
         before, clamped = self._until(tid)
         cluster = self.cluster
+        if cluster.feed.accepted_era:
+            self._refuse_void(oid, tid)
         if cluster.reads_here and (found := cluster.load_here(oid, before)) is not None:
             self.cache.misses += 1
             data, serial, later = found
@@ -62,6 +67,8 @@ class Loading:
         except BaseException as error:
             refuse_in_zodb(error)
             raise
+        if cluster.feed.accepted_era:
+            self._refuse_void(oid, tid)
         if not record.serial:
             if oid == Z64:  # `ZODB.DB` makes a root then, and the commit finds that another process has done so
                 raise POSException.POSKeyError(oid)
@@ -75,6 +82,15 @@ class Loading:
         if clamped:
             later = None  # the next revision is after lastTransaction()
         return data, record.serial, later
+
+    def _refuse_void(self, oid: bytes, before: bytes) -> None:
+        """ReadConflictError: this thread's transaction reads a moment that is gone since it began."""
+        feed = self.cluster.feed
+        kept, gone = feed.void
+        if kept < _preceding(before) <= gone and getattr(self._begun_in, "era", feed.era) != feed.accepted_era:
+            error = POSException.ReadConflictError(SET_BACK, oid=oid)
+            refuse_in_zodb(error)
+            raise error
 
     def _ask(self, oid: bytes, before: bytes) -> tuple[pb.Record, bytes]:
         """The newest revision before `before`, and the tid as of which it is. POSKeyError; RequestRefused:

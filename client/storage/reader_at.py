@@ -38,12 +38,14 @@ def transaction_pages(
     *,
     only_oids: bool = False,
     packs_after: int | None = None,
+    with_ids: bool = False,
 ) -> Iterator[pb.Transactions]:
     """The transactions from `start` to `stop`, both inclusive. A large one is spread over several pages, from
     `position` on if it is the first. `only_oids`: records have nothing else, but from older nodes. `packs_after`:
-    with the packs behind that number."""
+    with the packs behind that number. `with_ids`: see ReadTransactions."""
     while start <= stop:
         asked = pb.ReadTransactions(start=start, stop=stop, max_bytes=PAGE_BYTES, at_least=at_least)
+        asked.with_ids = with_ids
         if packs_after is not None:
             asked.packs_after = packs_after
         # An older node would begin anew where another one broke off.

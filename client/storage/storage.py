@@ -22,12 +22,14 @@ from raftstorage.proto.tids import Z64
 
 from ..cache import DEFAULT_BYTES, RecordCache
 from ..cluster import Call, Cluster
+from ..cluster.addresses import parse_addresses
 from ..cluster.cluster import DELIVERY_SECONDS
 from ..cluster.embedded import embedded_directory
 from ..cluster.embedded_cluster import EmbeddedCluster
 from ..cluster.feed import Feed
 from ..cluster.newest import PATIENCE
 from ..cluster.referred import merged
+from ..cluster.replicas import SET_BACK
 from ..flows.cluster_errors import ClientDisconnected, ClusterError
 from ..flows.refusals import once_sent
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
@@ -113,6 +115,9 @@ class ClientStorage(
       certificate has ca.crt alone, and a `token` or a `token_file`. Without `tls` the environment variable
       RAFTSTORAGE_TLS may name a directory. Files are read anew for each connection. TlsError, a ValueError: one
       cannot be used.
+    - `other_site`: addresses of a cluster that follows this one, or that this one follows. The storage works with
+      the one that takes writes, and goes over when the other one is promoted. `other_site_tls`: as `tls`, if that
+      site has another authority.
     - `name`: for logs and metrics, in place of the addresses.
     - `registry`: for prometheus metrics.
     """
@@ -147,6 +152,8 @@ class ClientStorage(
         tls: str | os.PathLike[str] | TlsFiles | None = None,
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
+        other_site: str | Iterable[str] | None = None,
+        other_site_tls: str | os.PathLike[str] | TlsFiles | None = None,
         name: str | None = None,
         registry: CollectorRegistry | None = None,
     ) -> None:
@@ -168,6 +175,10 @@ class ClientStorage(
             raise ValueError("exclusive is for embedded databases: any client may use a cluster")
         is_socket = isinstance(places, str) and places.startswith(UNIX)  # see `open_or_ask`
         access = client_access(tls, token, token_file) if kind is Cluster and not is_socket else None
+        others = () if other_site is None else parse_addresses(other_site)
+        if other_site_tls is not None and not others:
+            raise ValueError("other_site_tls is given without other_site")
+        other_access = access if other_site_tls is None else client_access(other_site_tls, token, token_file)
 
         def make() -> Cluster:
             return kind(
@@ -181,6 +192,8 @@ class ClientStorage(
                 access=access,
                 zone=os.environ.get(ZONE_VARIABLE, "") if zone is None else zone,
                 exclusive=exclusive,
+                other_site=others,
+                other_access=other_access,
             )
 
         self._name = name or ",".join(make().addresses)  # checks the arguments before anything is opened
@@ -340,7 +353,7 @@ class ClientStorage(
         era = self.cluster.feed.era
         if getattr(self._begun_in, "era", era) != era:  # once: the next transaction reads what is there now
             self._begun_in.era = era
-            raise POSException.ReadConflictError("the database was set back to a copy while this transaction ran")
+            raise POSException.ReadConflictError(SET_BACK)
         if not self._is_checked:  # registerDB was not called, but on a wrapper such as DemoStorage: look now
             refuse_same_cluster(self)
             self._is_checked = True
@@ -450,7 +463,7 @@ class ClientStorage(
         If the cluster is still out of reach, it raises CommitOutcomeUnknown, not ClientDisconnected.
         """
         try:
-            tid = self.cluster.commit(unknown.transaction_id, unknown.body, era=unknown.era)
+            tid = self.cluster.outcome(unknown)
             self.cluster.feed.wait_for(tid, self.delivery_timeout)
         except ClusterError as error:
             raise in_zodb(once_sent(error, unknown.transaction_id, unknown.body, unknown.era)) from error
@@ -509,6 +522,7 @@ class ClientStorage(
             cache.set_back(tid)
             oids.forget()
             drop_loaded()
+            tell(tid, ())  # databases begin their snapshots at the last tid that they were told of
 
         def tell(tid: bytes, changed_oids: Sequence[bytes]) -> None:
             if self._wrapper is not None:

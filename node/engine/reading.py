@@ -7,6 +7,7 @@ only the newest is seen, and it only if it has data. Removing others, older ones
 from __future__ import annotations
 
 import itertools
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -305,6 +306,19 @@ class Reading:
         """The tid that this transaction id was committed with, if it was (and is not long ago)."""
         sealed = self._store.get("ids", transaction_id)
         return None if sealed is None else unseal("ids", transaction_id, sealed)[:8]
+
+    def transaction_ids(self, first: bytes, last: bytes) -> dict[bytes, bytes]:
+        """By tid, the ids of the transactions from `first` to `last` that are not long ago."""
+
+        def committed(index: int) -> Iterator[tuple[bytes, bytes]]:
+            for key, sealed in self._store.scan("id_order", index.to_bytes(8, "big")):
+                identity = unseal("id_order", key, sealed)
+                yield unseal("ids", identity, self._needed("ids", identity))[:8], identity
+
+        newest = next(self._store.scan_back("id_order", LAST), None)
+        indexes = range(0 if newest is None else int.from_bytes(newest[0]) + 1)
+        begin = bisect_left(indexes, first, key=lambda index: next(committed(index))[0])
+        return dict(itertools.takewhile(lambda found: found[0] <= last, committed(begin)))
 
     def _page(self, head: Head, page: int) -> tuple[bytes, ...]:
         key = page_key(head.fragment, page)

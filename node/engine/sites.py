@@ -10,10 +10,13 @@ from raftstorage.node.engine.api import Z64, Applied
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.layout import STANDING_KEY, seal, unseal
 from raftstorage.node.engine.removal import Packing
+from raftstorage.proto import LINEAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: Characters of a site's addresses.
 MOST_SITE = 1000
+#: What `Lineage.promoted` can hold.
+LATEST = (1 << 64) - 1
 
 
 class Sites(Packing):
@@ -45,6 +48,10 @@ class Sites(Packing):
             refused = getattr(self, f"_{news}")(getattr(asked, news), standing)
             if refused:
                 return Applied(index, refused=refused)
+            if self._all_know(LINEAGE_LEVEL):
+                standing.lineage.CopyFrom(self._lineage(command))
+                if standing.lineage.with_ids and not self.standing.lineage.with_ids:
+                    standing.following = asked.follow.following  # a reader without ids has to say so again
         elif news == "told":
             if not standing.site or standing.following or standing.stopped or asked.told != standing.takeover:
                 return outcome
@@ -52,9 +59,9 @@ class Sites(Packing):
         elif not standing.following:
             return Applied(index, refused="the cluster follows no other one")
         elif news == "pack":
-            if asked.pack.number <= standing.packs:
+            if not self._is_next(asked.pack):
                 return outcome
-            standing.packs = asked.pack.number
+            standing.packs = asked.pack.number or standing.packs
             outcome = self._pack_as_there(index, asked.pack, changes)
         else:
             standing.complete = max(standing.complete, asked.reached.complete)
@@ -111,10 +118,36 @@ class Sites(Packing):
         standing.CopyFrom(stopped)
         return ""
 
+    def _lineage(self, command: pb.StandCommand) -> pb.Lineage:
+        """After a Follow, an Open or a Stop that was not refused, and has not changed `standing` yet."""
+        asked, before, lineage = command.stand, self.standing, pb.Lineage()
+        lineage.CopyFrom(before.lineage)
+        if before.following and not lineage.with_ids:
+            lineage.without_ids = self.last_tid
+        if asked.HasField("follow"):
+            follow = asked.follow
+            lineage.origin, lineage.other, lineage.with_ids = follow.origin, follow.promoted, follow.with_ids
+        elif asked.HasField("stop"):
+            lineage.other, lineage.oids = max(lineage.other, asked.stop.promoted), self._next_oid
+        elif before.following or before.stopped:
+            lineage.promoted = min(max(command.stamp, lineage.promoted + 1, lineage.other + 1), LATEST)
+            lineage.whole = bool(before.following and asked.open.told and asked.open.oids)
+            if lineage.whole:
+                self._next_oid = max(self._next_oid, asked.open.oids)
+        return lineage
+
+    def _is_next(self, event: pb.PackEvent) -> bool:
+        """False: the event has taken effect here before."""
+        if event.number or not self._all_know(LINEAGE_LEVEL):
+            return event.number > self.standing.packs
+        return event.after == self.last_tid
+
     def _pack_as_there(self, index: int, event: pb.PackEvent, changes: list[Change]) -> Applied:
         """A pack began at the site, or some of its garbage was removed there."""
         if not event.oids and event.last != event.collect:
-            pack_id = self.standing.following[:8] + event.number.to_bytes(8, "big")
+            pack_id = self.standing.following[:8] + (
+                event.number.to_bytes(8, "big") if event.number else event.tid
+            )
             return self._apply_pack(
                 index, pb.PackCommand(pack_id=pack_id, tid=event.tid, collect=event.collect), changes
             )

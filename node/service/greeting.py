@@ -24,7 +24,7 @@ EVEN = ReadShare()
 def leader_message(driver: DriverView, level: int, named: Membership) -> pb.Leader:
     """As this node knows it; `level`: the feature level that the log may use; `named`: has the history's name."""
     membership = driver.membership
-    leader = membership.member(driver.leader)
+    leader, standing = membership.member(driver.leader), driver.engine.standing
     return pb.Leader(
         term=driver.term,
         node_id=driver.leader,
@@ -36,6 +36,7 @@ def leader_message(driver: DriverView, level: int, named: Membership) -> pb.Lead
         level=level,
         history=named.history,
         past=named.past,
+        standing=standing if standing.site or standing.takeover else None,
     )
 
 

@@ -152,6 +152,10 @@ def read_transactions(engine: Engine, asked: pb.ReadTransactions) -> Steps:
         page, position = engine.transactions(
             tid, asked.stop or None, size, skip, only_oids=asked.only_oids, most=most
         )
+        if asked.with_ids and page:
+            ids = engine.transaction_ids(page[0].tid, page[-1].tid)
+            for each in page:
+                each.transaction_id = ids.get(each.tid, b"")
         left -= sum(each.ByteSize() + sum(record.large for record in each.records) for each in page)
         if found:
             add_page(found, page, skip)

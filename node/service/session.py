@@ -78,6 +78,8 @@ class ClientSession:
         self.takes_pages = False  # of invalidations
         #: Takes live invalidations above `after`; it has caught up with all before.
         self.live = False
+        #: Its client works at another site: it hears of the leader and the standing, and of no change.
+        self.looks_out = False
         self.after = b""
         self.tasks: set[asyncio.Task[None]] = set()
         #: The newest of its transactions that were.

@@ -73,6 +73,10 @@ def _no_room() -> pb.Event:
     return event
 
 
+def _writes_go(standing: pb.Standing) -> tuple[object, ...]:
+    return standing.following, standing.stopped, standing.lineage
+
+
 class StorageService(storage_pb2_grpc.StorageServicer):
     """A node's storage service. Listens to the driver from the start; `close` ends all sessions.
 
@@ -111,6 +115,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         self._driver = driver
         self._named = driver.committed_membership
         self._engine = driver.engine
+        self._standing = driver.engine.standing  # as clients were told
         self._identity = identity
         self._limits = limits
         self._share = share
@@ -216,11 +221,20 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 self._tell_at = now() + TELL_SECONDS
         if self._reads.waiting:
             self._reads.applied()
+        if self._engine.standing is not self._standing:
+            self._heed_standing()
         self._gate.applied(entries)
         self._coordinator.applied(entries, now())
         self._transacting.applied(entries)
         if renamed:
             self._name_history()
+
+    def _heed_standing(self) -> None:
+        """Clients hear when writes go to another site, or come here."""
+        before, self._standing = self._standing, self._engine.standing
+        if _writes_go(before) != _writes_go(self._standing):
+            self._coordinator.oids.lost_leadership()  # the other site gives out the rest of the block, too
+            self._tell_leader()
 
     def _name_history(self) -> None:
         """Clients are told a name once it is committed: all would refuse one that was lost with its leader."""
@@ -250,7 +264,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def _tell_leader(self) -> None:
         event = pb.Event(leader=self._leader())
         for session in self._sessions:
-            if session.live:
+            if session.live or session.looks_out:
                 session.put(event)
 
     def _leader(self) -> pb.Leader:
@@ -406,6 +420,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         welcome.read_only = not includes(roles, "writer")
         term, leader = self._driver.term, self._driver.leader
         session.put(pb.Event(id=request.id, welcome=welcome))
+        if hello.looks_out:
+            session.looks_out = True
+            return True
         while session.after < self._engine.last_tid:
             if self._engine.packed > max(welcome.packed, session.after):  # deletions are not told any more
                 session.end(grpc.StatusCode.UNAVAILABLE, "the database was packed meanwhile; come again")

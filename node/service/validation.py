@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import google_crc32c
 from google.protobuf.message import DecodeError
+from raftstorage.node.engine.checking import GIVEN_OUT_ONLY
 from raftstorage.node.engine.removal import MAX_COLLECTED
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.transactions.failures import failure
@@ -172,6 +173,8 @@ def check_stand(asked: pb.Stand) -> pb.Failure | None:
         return invalid(f"a pack removes at most {MAX_COLLECTED} objects at a time, whose oids have 8 bytes")
     if asked.HasField("pack") and len(pack.tid) != 8:
         return _eight("tid", pack.tid)
+    if len(asked.follow.origin) > MOST_NAME or asked.open.oids >= GIVEN_OUT_ONLY:
+        return invalid("a site's origin is too long, or it has given out too many oids")
     return _tids(asked.reached.whole_from)
 
 

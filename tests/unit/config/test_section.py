@@ -58,6 +58,8 @@ ALL = """
   pack-gc no
   tls /etc/raftstorage/tls
   token-file /etc/raftstorage/token
+  other-site far:7441 away:7441
+  other-site-tls /etc/raftstorage/far
 </raftstorage>
 """
 
@@ -87,6 +89,8 @@ def test_every_option_has_its_key_and_comes_out_as_the_constructor_takes_it() ->
         "pack_gc": False,
         "tls": "/etc/raftstorage/tls",
         "token_file": "/etc/raftstorage/token",
+        "other_site": ("far:7441", "away:7441"),
+        "other_site_tls": "/etc/raftstorage/far",
     }
     assert options.keys() | limits.keys() == OPTIONS.keys()
 

@@ -44,7 +44,7 @@ def test_addresses_are_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
         zodburi.resolve_uri(text)[0]()
     zodburi.resolve_uri(
         "raftstorage://one:1/?wait=no&read_only=true&cache_size=5MB&blob_dir=/b&blob_cache_size=1gb&shared_blob_dir=0"
-        "&tls=/t&token_file=/t/token"
+        "&tls=/t&token_file=/t/token&other_site=far:1,away:2"
     )[0]()
     assert opened == [((("one:1", "[::1]:2"),), {})] * 3 + [
         (
@@ -58,6 +58,7 @@ def test_addresses_are_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
                 "shared_blob_dir": False,
                 "tls": "/t",
                 "token_file": "/t/token",
+                "other_site": ("far:1", "away:2"),
             },
         )
     ]

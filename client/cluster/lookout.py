@@ -1,0 +1,68 @@
+"""A client's streams to the site that it does not work with: they bring the news of a promotion, and nothing else.
+For the loop's thread only."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from raftstorage.proto import storage_pb2 as pb
+
+from ..flows.policy import Replica
+from ..flows.promotions import Site
+from ..flows.refusals import Random
+from .replica_stream import Connection, Dial
+
+
+class OtherSite(NamedTuple):
+    """Some of a site's nodes, and how they are dialled."""
+
+    addresses: Sequence[str]
+    dial: Dial
+
+
+class Lookout:
+    """`hello`: the client's own. `changed` is called when a node has said something, or is out of reach."""
+
+    def __init__(
+        self,
+        other: OtherSite,
+        hello: pb.Hello,
+        random: Random,
+        loop: asyncio.AbstractEventLoop,
+        changed: Callable[[], None],
+    ) -> None:
+        self.other = other
+        #: None: no node has answered yet.
+        self.site: Site | None = None
+        self.connections = [Connection(Replica(each), self, random, loop, other.dial) for each in other.addresses]
+        self._hello = hello
+        self._changed = changed
+        self._cluster_ids: dict[Connection, str] = {}
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether a node has answered, or all have failed to."""
+        return self.site is not None or all(each.replica.trouble for each in self.connections)
+
+    def hello(self) -> pb.Hello:
+        hello = pb.Hello()
+        hello.CopyFrom(self._hello)
+        hello.cluster_id, hello.history, hello.after_tid, hello.looks_out = "", "", b"", True
+        return hello
+
+    def up(self, connection: Connection, welcome: pb.Welcome) -> None:
+        self._cluster_ids[connection] = welcome.cluster_id
+        self._hear(Site(welcome.cluster_id, welcome.leader))
+
+    def down(self, connection: Connection, error: BaseException | None) -> None:
+        self._changed()
+
+    def event(self, connection: Connection, event: pb.Event) -> None:
+        if event.HasField("leader"):
+            self._hear(Site(self._cluster_ids[connection], event.leader))
+
+    def _hear(self, told: Site) -> None:
+        self.site = told if self.site is None else self.site.or_newer(told)
+        self._changed()

@@ -1,0 +1,67 @@
+"""Which of two sites a client is to work with, by what their nodes say. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftstorage.proto import storage_pb2 as pb
+
+
+class Site(NamedTuple):
+    """A cluster, as one of its nodes has described it."""
+
+    cluster_id: str
+    leader: pb.Leader
+
+    @property
+    def standing(self) -> pb.Standing:
+        return self.leader.standing
+
+    @property
+    def lineage(self) -> pb.Lineage:
+        return self.leader.standing.lineage
+
+    @property
+    def origin(self) -> str:
+        """The name that all sites of the database have for it."""
+        return self.lineage.origin or self.leader.history
+
+    @property
+    def names(self) -> set[str]:
+        """All that the database is or was called here."""
+        return {self.lineage.origin, self.leader.history, *self.leader.past} - {""}
+
+    @property
+    def takes_writes(self) -> bool:
+        return not (self.standing.following or self.standing.stopped)
+
+    def or_newer(self, told: Site) -> Site:
+        """`told`, unless its node lags."""
+        return self if self.cluster_id == told.cluster_id and told._age() < self._age() else told
+
+    def _age(self) -> tuple[int, bool]:
+        """It only rises: a site takes writes, stops or follows, and takes writes after a later promotion."""
+        return max(self.lineage.promoted, self.lineage.other), not self.takes_writes
+
+
+def succeeds(theirs: Site, mine: Site | None) -> bool:
+    """Whether a client is to leave the site `mine` for `theirs`. None: the client has never reached its own.
+
+    Only a promotion moves a client: a site that does not answer may take writes from others.
+    """
+    if not theirs.takes_writes:
+        return False
+    if mine is None:
+        return theirs.lineage.promoted > 0
+    if theirs.cluster_id == mine.cluster_id or not theirs.names & mine.names:
+        return False
+    if mine.standing.following:
+        return theirs.lineage.promoted >= mine.lineage.other
+    return theirs.lineage.promoted > mine.lineage.promoted
+
+
+def has_all(theirs: Site, mine: Site) -> bool:
+    """Of a site that `succeeds`: whether all that a client has got from `mine`, oids too, holds there."""
+    if mine.standing.following:
+        return theirs.lineage.promoted == mine.lineage.other or theirs.lineage.whole
+    return theirs.lineage.whole and theirs.lineage.other == mine.lineage.promoted
