@@ -28,6 +28,8 @@ RETRY_LEAD = frozenset({pb.NOT_LEADER, pb.STOPPING, pb.LEADERSHIP_LOST}) | TOO_M
 #: Seconds before the deadline in which a busy leader is not asked again: its answer would come too late, and the
 #: call would end with a timeout in place of the leader's refusal.
 TOO_LATE = 0.05
+#: Pause before a site that takes no writes is asked again. Not near the deadline: see TOO_LATE.
+CLOSED_SECONDS = 0.5
 #: How long a thread waits for the leader's answer, before the loop asks again. A vote may wait for an object.
 ALONE_SECONDS = 5.0
 #: How long the leader may take to answer an Abort after the deadline, while it is not silent.
@@ -504,11 +506,11 @@ def lead(
                             deadline = min(deadline, clock() + context.full_seconds)
                     if reason in NO_VOTE and again is not None and current is call:
                         asked.discard(target.address)
-                    elif (
-                        reason in RETRY_LEAD
-                        or (committing and reason in UNSURE)
-                        or (context.two_sites and reason == pb.READ_ONLY)
-                    ):
+                    elif reason == pb.READ_ONLY and context.two_sites:  # another leader ends the rest
+                        left = deadline - clock()
+                        rest = CLOSED_SECONDS if left > 3 * CLOSED_SECONDS else max(left, TOO_LATE)
+                        asked.discard(target.address)
+                    elif reason in RETRY_LEAD or (committing and reason in UNSURE):
                         pause = reason != pb.NOT_LEADER or table.leader() in (None, target)
                         if reason != pb.NOT_LEADER:
                             asked.discard(target.address)
