@@ -12,9 +12,9 @@ from zope.interface import implementer
 
 from ..zodb import POSException, TransactionMetaData, blob, interfaces
 from .conflicts import committed, explained
-from .indexing import PATIENCE, Stored, store_indexes
 from .member_marks import is_collection, is_index
 from .naming import foreign, name_of
+from .newest_indexes import PATIENCE, Stored, store_indexes
 from .savepoints import Saved, State
 
 if TYPE_CHECKING:

@@ -3,39 +3,21 @@
 A member has in its own record what the indexes hold of it: see `member_marks`. When a transaction stores it, that
 is compared with what it has become, and the difference goes into the indexes, in the same transaction. Two
 transactions that change the same leaf of an index are no conflict of their own: the later one works its part out
-again on the newest state.
+again, in `newest_indexes`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
-
-import transaction
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..interrupted import refuse
 from ..zodb import POSException
-from .member_marks import (
-    BROKEN,
-    INDEXED,
-    INDEXES,
-    PART_OF,
-    WAITING,
-    WANTED_BY,
-    Held,
-    held,
-    mark,
-    state_of,
-    with_changes,
-)
+from .member_marks import BROKEN, INDEXED, PART_OF, WAITING, Held, held, mark, state_of
 
 if TYPE_CHECKING:
     from .connection import Connection
-    from .database import Database
-
-#: After so many seconds a conflict in an index is raised: `db.run` goes on from there.
-PATIENCE = 10.0
 
 #: A search looks again at up to so many changes of its transaction. More are put aside, as by a savepoint.
 MANY = 1000
@@ -208,156 +190,3 @@ class Indexing:
             return found if hasattr(found, "update_indexes") else None
         except POSException.POSKeyError:
             return None
-
-
-class Stored(NamedTuple):
-    """A member as a transaction stores it, and as that has found it. None: there was, or is, no such object."""
-
-    oid: bytes
-    record: bytes | None
-    earlier: bytes | None
-
-
-class Undone(NamedTuple):
-    """An object as an undo stores it: for `Changes.put`."""
-
-    oid: bytes
-    record: bytes
-    file: None
-    serial: bytes
-
-
-def store_indexes(
-    database: Database, storage: Any, data: Any, members: Iterable[Stored], undone: Sequence[Undone] = ()
-) -> set[bytes]:
-    """Changes the newest indexes in the transaction `data` as these members have changed. Returns the oids of what
-    was stored, and of what must not change meanwhile. `undone`: is stored already, and again if it lacks what an
-    index that was declared since holds of it."""
-    manager = transaction.TransactionManager()
-    manager.begin()
-    newest = database.connect(manager)
-    try:
-        differences: dict[int, list[Difference]] = {}
-        for stored in members:
-            for collection, difference in _differences(newest, stored):
-                differences.setdefault(collection, []).append(difference)
-        if not differences:
-            return set()
-        known = {each.oid: each.record for each in undone}
-        if undone:
-            links = {each.oid: links_now(newest, each.oid) for each in undone}
-            newest.changes().savepoint()
-            for each in undone:
-                newest.changes().put(*each)
-            newest.invalidate(known)
-            for oid, found in links.items():
-                if WANTED_BY in found:
-                    keep_links(newest.get(oid), {WANTED_BY: found[WANTED_BY]})
-        for number, changes in differences.items():
-            collection = newest.indexing.collection(number)
-            if collection is not None:
-                if undone:
-                    collection.check_referred(changes)
-                collection.update_indexes(changes)
-                for member, _, after in changes if undone else ():
-                    mark_now = held(state_of(member), int.from_bytes(member._p_oid)).get(number)
-                    if after is not None and mark_now is not None and collection.declares_more(mark_now):
-                        member._p_changed = True
-        involved = set()
-        for oid, serial, record, _ in newest.changes().all_records():
-            if oid in newest.current.unmerged:
-                storage.checkCurrentSerialInTransaction(oid, serial, data)
-            if known.get(oid) != record:
-                storage.store(oid, serial, record, "", data)
-            if oid not in known:
-                involved.add(oid)
-        for oid, serial in newest.current.serials.items():
-            if oid not in involved and oid not in known:
-                storage.checkCurrentSerialInTransaction(oid, serial, data)
-                if type(newest.cache.get(oid)).__module__ == INDEXES:
-                    involved.add(oid)
-        return involved
-    finally:
-        manager.abort()
-        newest.close()
-
-
-def _differences(newest: Connection, stored: Stored) -> Iterator[tuple[int, Difference]]:
-    """What the indexes of each collection have to change."""
-    before, after = _held(newest, stored.oid, stored.earlier), _held(newest, stored.oid, stored.record)
-    if before == after:
-        return
-    now = held_now(newest, stored.oid)
-    member = newest.cache.get(stored.oid)
-    if member is None:
-        member = newest.reader.keep(stored.oid, newest.reader.ghost(stored.record or stored.earlier or b""))
-    for collection in before.keys() | after.keys():
-        old, there, new = before.get(collection), now.get(collection), after.get(collection)
-        if old != new:
-            if old is not None and there is not None and new is not None:
-                new = with_changes(old, there, new)
-            yield collection, (member, there, new)
-
-
-def _held(connection: Connection, oid: bytes, record: bytes | None) -> dict[int, Held]:
-    if record is None or INDEXED.encode() not in record:
-        return {}
-    return held(connection.reader.state(record), int.from_bytes(oid))
-
-
-def held_now(connection: Connection, oid: bytes) -> dict[int, Held]:
-    """What the indexes of each collection hold of an object."""
-    try:
-        return _held(connection, oid, connection.load(oid)[0])
-    except POSException.POSKeyError:
-        return {}
-
-
-def members_of(connection: Connection, collection: bytes) -> set[bytes]:
-    found = connection.indexing.collection(int.from_bytes(collection))
-    return set() if found is None else found.member_ids()
-
-
-def drop_members(connection: Connection, collection: bytes, members: Iterable[bytes]) -> None:
-    """Tells objects that they are in a collection no more, which was put back to what it was."""
-    for oid in members:
-        member = connection.get(oid)
-        entries = dict(held(state_of(member), int.from_bytes(oid)))
-        if entries.pop(int.from_bytes(collection), None) is not None:
-            mark(member, entries)
-            member._p_changed = True
-
-
-def index_reverted(connection: Connection, changed: Mapping[bytes, dict[int, Held]], all_: set[bytes]) -> None:
-    """After objects were put back to what they were. `changed`: what indexes held of them before; `all_`: with
-    those that were the same. A collection among them has the indexes that it had, too."""
-    for oid, before in changed.items():
-        then = held_now(connection, oid)
-        entries = {each: found for each, found in then.items() if each.to_bytes(8) in all_}
-        entries |= {each: found for each, found in before.items() if each.to_bytes(8) not in all_}
-        if entries != then:
-            member = connection.get(oid)
-            member._p_activate()
-            mark(member, entries)
-            member._p_changed = True
-
-
-def links_now(connection: Connection, oid: bytes) -> dict[str, Any]:
-    """Which members have an object as a part, and which collections want it to stay."""
-    try:
-        record = connection.load(oid)[0]
-    except POSException.POSKeyError:
-        return {}
-    if PART_OF.encode() not in record and WANTED_BY.encode() not in record:
-        return {}
-    state = connection.reader.state(record)
-    return {name: state[name] for name in (PART_OF, WANTED_BY) if type(state) is dict and name in state}
-
-
-def keep_links(obj: Any, links: dict[str, Any]) -> None:
-    """After an object was put back to what it was: others have begun to refer to it since."""
-    state = state_of(obj)
-    for name, found in links.items():
-        both = dict.fromkeys([*found, *state.get(name, ())])
-        state[name] = both if name == PART_OF else list(both)
-    obj._p_changed = True

@@ -5,15 +5,16 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections import deque
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from persistent import Persistent
 from raftstorage.proto.references import references
 
 from .exporting import AHEAD, check_object, is_blob
-from .indexing import drop_members, held_now, index_reverted, keep_links, links_now, members_of
-from .member_marks import Held, is_collection
+from .member_marks import Held, held, is_collection, mark, state_of
 from .mvcc import serial_now
+from .stored_marks import held_now, keep_links, links_now
 
 if TYPE_CHECKING:
     from .connection import Connection
@@ -40,7 +41,7 @@ def revert(connection: Connection, then: Persistent) -> Any:
             oid = level.popleft()
             record, serial = source.load(oid)
             if is_collection(record):
-                members[oid] = members_of(connection, oid)
+                members[oid] = _members_of(connection, oid)
             now = serial_now(connection, oid)
             if now != serial:
                 file = _blob_file(connection, source, oid, serial) if is_blob(connection, record) else None
@@ -56,11 +57,40 @@ def revert(connection: Connection, then: Persistent) -> Any:
         raise
     connection.invalidate(changed)
     for oid, earlier in members.items():
-        drop_members(connection, oid, earlier - members_of(connection, oid))
-    index_reverted(connection, changed, seen)
+        _drop_members(connection, oid, earlier - _members_of(connection, oid))
+    _index_reverted(connection, changed, seen)
     for oid, found in links.items():
         keep_links(connection.get(oid), found)
     return connection.get(then._p_oid)
+
+
+def _members_of(connection: Connection, collection: bytes) -> set[bytes]:
+    found = connection.indexing.collection(int.from_bytes(collection))
+    return set() if found is None else found.member_ids()
+
+
+def _drop_members(connection: Connection, collection: bytes, members: Iterable[bytes]) -> None:
+    """Tells objects that they are in a collection no more, which was put back to what it was."""
+    for oid in members:
+        member = connection.get(oid)
+        entries = dict(held(state_of(member), int.from_bytes(oid)))
+        if entries.pop(int.from_bytes(collection), None) is not None:
+            mark(member, entries)
+            member._p_changed = True
+
+
+def _index_reverted(connection: Connection, changed: Mapping[bytes, dict[int, Held]], all_: set[bytes]) -> None:
+    """After objects were put back to what they were. `changed`: what indexes held of them before; `all_`: with
+    those that were the same. A collection among them has the indexes that it had, too."""
+    for oid, before in changed.items():
+        then = held_now(connection, oid)
+        entries = {each: found for each, found in then.items() if each.to_bytes(8) in all_}
+        entries |= {each: found for each, found in before.items() if each.to_bytes(8) not in all_}
+        if entries != then:
+            member = connection.get(oid)
+            member._p_activate()
+            mark(member, entries)
+            member._p_changed = True
 
 
 def _blob_file(connection: Connection, source: Any, oid: bytes, serial: bytes) -> str:

@@ -13,10 +13,10 @@ from raftstorage.proto.tids import Z64
 
 from ..storage.blob_copies import may_have_blob
 from ..zodb import POSException
-from .indexing import PATIENCE, Stored, Undone, store_indexes
 from .member_marks import is_collection, is_index
 from .mvcc import serial_now
 from .naming import name_of
+from .newest_indexes import PATIENCE, Stored, Undone, store_indexes
 from .past import undo_id
 from .routes import Step, route_to, shown
 
