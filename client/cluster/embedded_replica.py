@@ -13,10 +13,10 @@ from typing import Any, Protocol
 from raftstorage.proto import storage_pb2 as pb
 
 from ..flows.cluster_errors import ClusterError, DirectoryInUse, EmbeddedError
-from ..flows.policy import Replica
-from .loop import Waiter
+from ..flows.policy import Flow, Replica, Step
+from .loop import Result, Waiter
 from .replica_stream import EOF, Connection, Dial, Owner, Stream
-from .replicas import Replicas
+from .replicas import CHECK_SECONDS, Replicas, Running
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]
@@ -209,12 +209,28 @@ class LocalReplicas(Replicas):
             raise error
         self.moved(self.is_here)
         super().up(connection, welcome)
-        if self._checker is None:
-            self._check()
+        self._check_soon()
+
+    def launch(
+        self, flow: Flow, result: Result[tuple[pb.Event, str]], era: int | None = None, step: Step | None = None
+    ) -> Running | None:
+        """See `Replicas.launch`."""
+        running = super().launch(flow, result, era, step)
+        self._check_soon()
+        return running
+
+    def _check_soon(self) -> None:
+        if self._checker is None and self._waits_for_other:
+            self._checker = self._loop.call_later(CHECK_SECONDS, self._check)
+
+    @property
+    def _waits_for_other(self) -> bool:
+        """Whether a call waits for another process. Only then its silence means something: the system tells of its
+        end, and there is no network that could lose the connection."""
+        return bool(self._running) and not self.is_here
 
     def _check(self) -> None:
-        """There is no connection to look after while the node is in this process."""
-        if self.is_here:
+        if not self._waits_for_other:
             self._checker = None
         else:
             super()._check()

@@ -187,8 +187,8 @@ class EmbeddedNode:
             parts.members.restored = is_copy
             parts.members.introduced(Member(identity.node_id, instance=identity.instance, version=VERSIONS.level))
             await driver.start()
-            self._service.on_use = partial(self._tend, parts.works)
-            self._tend(parts.works, True)
+            self._service.on_use = partial(self._tend, driver, parts.works)
+            self._service.on_use(True)
             await self._settled.wait()
             if self.failure is not None:
                 raise self.failure
@@ -204,8 +204,9 @@ class EmbeddedNode:
                 text += how_others_use(self.path)
             raise (InUse if isinstance(error, DirectoryLocked) else CannotOpen)(text) from error
 
-    def _tend(self, works: Callable[[], Iterable[Coroutine[Any, Any, None]]], used: bool) -> None:
+    def _tend(self, driver: Driver, works: Callable[[], Iterable[Coroutine[Any, Any, None]]], used: bool) -> None:
         """Begins what a node does by itself, or ends it while nobody uses the database."""
+        driver.let_tick(used)
         for task in self._work:
             task.cancel()
         self._work = [start_work(work, self._end) for work in works()] if used else []

@@ -140,8 +140,14 @@ class Driver(DriverView):
     def halt(self) -> None:
         """Does nothing more of its own accord, until `stop`."""
         self._running, self._halted = False, True
+        self.let_tick(False)
+
+    def let_tick(self, ticks: bool) -> None:
+        """Stops the ticks, or lets them go on. A leader without other members needs none while it is not used."""
         if self._tick_handle is not None:
             self._tick_handle.cancel()
+        if ticks and self._running:
+            self._schedule_tick()
 
     # ---- input ---------------------------------------------------------------------------------------
 

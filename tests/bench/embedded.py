@@ -9,7 +9,8 @@
   through ZODB's `DB`.
 - open, close: of a database that is new, and of one with all those objects. Nothing is imported meanwhile.
 - disk: what a new database takes, with one commit.
-- idle: processor time of an open database that nobody uses, a second.
+- idle: processor time of an open database that nobody uses, a second: in the seconds after a commit, until its
+  node rests, and from then on. Of a shared one: of a client and the process that serves it together.
 - shared: commits and walks of a process that shares its directory with another one, beside those of a lone one.
 
 The figures are medians of all rounds, and a ratio is the median of the rounds' ones: above 1 we are quicker.
@@ -35,6 +36,7 @@ from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_ours
+from raftstorage.node.embedded.rest import QUIET_SECONDS
 from transaction import TransactionManager
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import maxtid
@@ -140,13 +142,19 @@ def disk(make: Open, folder: Path) -> int:
         return sum(file.stat().st_blocks for file in folder.rglob("*")) * 512
 
 
-def idle(make: Open, folder: Path, seconds: float) -> float:
-    """Of a second."""
+def idle(make: Open, folder: Path, seconds: float) -> list[float]:
+    """Milliseconds a second, before the node rests and afterwards."""
     with closing(Side(make(folder))):
-        time.sleep(1.0)  # what follows a commit is done
-        wall, begun = time.perf_counter(), time.process_time()
-        time.sleep(seconds)
-        return (time.process_time() - begun) / (time.perf_counter() - wall)
+        server = owner(folder) if make is embedded else None
+        # Linux' name for the clock of another process's processor time, as `clock_getcpuclockid` gives it.
+        clocks = [time.CLOCK_PROCESS_CPUTIME_ID, *([~server << 3 | 2] if server and server != os.getpid() else [])]
+        found = []
+        for length in (QUIET_SECONDS - 1.0, seconds):
+            time.sleep(1.0)  # what follows a commit is done, or the node has come to rest
+            begun = sum(map(time.clock_gettime, clocks))
+            time.sleep(length)
+            found.append(1000 * (sum(map(time.clock_gettime, clocks)) - begun) / length)
+        return found
 
 
 def new(make: Open, folders: Iterator[Path]) -> Any:
@@ -216,8 +224,12 @@ def main(
         if only in "disk":
             row("disk: KB of a new one", *(disk(make, next(folders)) / 1000 for make in KINDS.values()), "")
         if only in "idle":
-            used = (1000 * idle(make, next(folders), 5 * seconds) for make in KINDS.values())
-            row("idle: processor ms a second", *(f"{each:.2f}" for each in used), "")
+            used = [idle(make, next(folders), 5 * seconds) for make in KINDS.values()]
+            with shared(place := next(folders)):
+                of_shared = idle(embedded, place, 5 * seconds)
+            for at, when in enumerate(("after a commit", "at rest")):
+                row(f"idle: processor ms a second, {when}", *(f"{each[at]:.2f}" for each in used), "")
+                row(f"idle: the same, shared, {when}", f"{of_shared[at]:.2f}", "", "")
 
 
 if __name__ == "__main__":

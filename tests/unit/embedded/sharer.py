@@ -11,6 +11,7 @@ from pathlib import Path
 
 from persistent import Persistent
 from raftstorage.client import open as open_database
+from raftstorage.client.cluster.loop import run_in_loop, shared_loop
 
 
 class Count(Persistent):
@@ -48,6 +49,11 @@ def sharing(*words: str) -> Iterator[Sharer]:
         sharer.process.communicate()
 
 
+def _timers() -> int:
+    """How many will wake the loop."""
+    return sum(not timer.cancelled() for timer in vars(shared_loop())["_scheduled"])
+
+
 def main() -> None:
     place, *first = sys.argv[1:]
     for does in first:
@@ -64,6 +70,8 @@ def main() -> None:
                 print(n, flush=True)
             case ["here"]:
                 print(db.storage.cluster.reads_here, flush=True)
+            case ["timers"]:
+                print(run_in_loop(_timers), flush=True)
             case ["close"]:
                 db.close()
                 print(os.getpid(), flush=True)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +19,10 @@ from raftstorage.node.embedded import application_node
 from ZODB.Connection import TransactionMetaData
 
 from tests.unit.embedded.embedding import commit, directory
+from tests.unit.embedded.sharer import sharing
+
+#: As `quick`, for another process.
+QUICK = "from raftstorage.node.embedded import rest; rest.QUIET_SECONDS = 0.0"
 
 
 @pytest.fixture(autouse=True)
@@ -25,6 +33,36 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 def rests(place: str) -> bool:
     node = application_node._places[directory(place).resolve()].node
     return node is not None and not node._work
+
+
+def test_no_timer_wakes_a_lone_process(place: str, wait_for: Callable[..., Any]) -> None:
+    with sharing(place, QUICK) as lone:
+        for n in "12":
+            assert lone.ask("count n") == n
+            wait_for(lambda: lone.ask("timers") == "0", "all timers to end")
+
+
+def test_no_timer_wakes_a_process_that_shares_the_directory(place: str, wait_for: Callable[..., Any]) -> None:
+    with closing(ClientStorage(place)), sharing(place) as second:
+        for n in "12":
+            assert (second.ask("count n"), second.ask("here")) == (n, "False")
+            wait_for(lambda: second.ask("timers") == "0", "all timers to end")
+
+
+def test_silence_is_noticed_when_a_call_waits(
+    place: str, wait_for: Callable[..., Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    stays = "from raftstorage.node.embedded import handover; handover.VISIT_SECONDS = 600.0"
+    with sharing(place, stays) as first:
+        assert first.ask("count n") == "1"
+        with closing(ClientStorage(place)) as storage, ThreadPoolExecutor(1) as pool:
+            wait_for(lambda: storage.cluster._replicas._checker is None, "the client to rest")
+            first.process.send_signal(signal.SIGSTOP)
+            os.waitpid(first.process.pid, os.WUNTRACED)
+            loaded = pool.submit(storage.load, bytes(8))
+            wait_for(lambda: "does not answer" in caplog.text, "a warning")
+            first.process.send_signal(signal.SIGCONT)
+            assert loaded.result()
 
 
 def test_a_disk_that_was_filled_meanwhile_takes_no_write(
