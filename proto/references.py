@@ -21,8 +21,8 @@ MOST_MARKS = 1 << 16
 PICKLES = 2
 
 #: An oid in a record by its look: eight bytes with their length. Quick, and now and then something else. No oid
-#: has reached 2^48 yet.
-REFERENCE = re.compile(rb"[CU]\x08(\0\0.{6})", re.DOTALL)
+#: has reached 2^48 yet. It begins with a single byte: a choice of two takes ten times as long to search for.
+REFERENCE = re.compile(rb"\x08(?<=[CU]\x08)(\0\0.{6})", re.DOTALL)
 
 _LIST = object()
 #: An oid, or a tuple that begins with one (it refers to the same); _LIST: as a reference it is a weak one or leads

@@ -72,6 +72,22 @@ class _Entry:
         self.gone = False  # not found any more, but still in a queue
 
 
+def _among(held: tuple[_Entry, ...], new: _Entry) -> tuple[_Entry, ...] | None:
+    """An object's newest revisions with `new`. None: it is not to be stored; if it is there, its end is noted."""
+    position = 0
+    while position < len(held) and held[position].serial > new.serial:
+        position += 1
+    if position < len(held) and (same := held[position]).serial == new.serial:
+        if same.next_serial is None:
+            same.next_serial = new.next_serial
+        return None
+    if new.next_serial is None and position:
+        return None  # a newer revision is cached: this one is not current any more
+    if position == MOST_REVISIONS:
+        return None
+    return (*held[:position], new, *held[position : MOST_REVISIONS - 1])
+
+
 class RecordCache:
     """For any number of threads. `max_bytes`: of data and overhead; 0: the cache stays empty. `remembered`: see
     REMEMBERED."""
@@ -193,24 +209,16 @@ class RecordCache:
                 return False
             if next_serial is None:
                 newest = self._changed.get(oid, Z64)
-                if as_of < self._forgotten or newest > max(as_of, serial):
+                if as_of < self._forgotten or (newest > as_of and newest > serial):
                     return False
             held = self._entries.get(oid, ())
-            position = 0
-            while position < len(held) and held[position].serial > serial:
-                position += 1
-            if position < len(held) and (entry := held[position]).serial == serial:
-                if entry.next_serial is None:
-                    entry.next_serial = next_serial
-                return False
-            if next_serial is None and position:
-                return False  # a newer revision is cached: this one is not current any more
-            if position == MOST_REVISIONS:
-                return False
             entry = _Entry(oid, data, serial, next_serial)
+            revisions = _among(held, entry) if held else (entry,)
+            if revisions is None:
+                return False
             if self._unsaved is not None:
                 self._note(oid)
-            self._entries[oid] = (*held[:position], entry, *held[position : MOST_REVISIONS - 1])
+            self._entries[oid] = revisions
             if len(held) == MOST_REVISIONS:
                 held[-1].gone = True
             self._bytes += entry.size

@@ -234,25 +234,28 @@ def current_records(engine: Engine, asked: pb.CurrentRecords) -> Steps:
 
 
 def load_many(engine: Engine, asked: pb.LoadMany) -> Steps:
-    answer = pb.Records()
+    event = pb.Event(records=pb.Records())
+    answer = event.records  # filled in place: a message put into another is copied
+    add, before, follow = answer.records.add, asked.before, asked.follow
     wanted = deque(asked.oids)
     known = set(wanted)
-    into = tuple(asked.into) if asked.follow else ()
+    into = tuple(asked.into) if follow else ()
     size = looked = 0
-    while wanted and not (into and len(answer.records) == asked.follow):
+    room = follow
+    while wanted and (room or not into):
         if looked >= TURN:
             looked = 0
             yield
         looked += 1
         oid = wanted.popleft()
         try:
-            revision = engine.load_before(oid, asked.before, LARGE_BYTES)
+            revision = engine.load_before(oid, before, LARGE_BYTES)
         except TooLarge:
             continue
         except (KeyError, Packed):
             revision = None
         if revision is None or revision.data is None:
-            if not asked.follow:
+            if not follow:
                 serial = b"" if revision is None else revision.serial
                 answer.without_data.add(oid=oid, record=pb.Record(serial=serial))
             continue
@@ -261,17 +264,17 @@ def load_many(engine: Engine, asked: pb.LoadMany) -> Steps:
         if size > PAGE_BYTES:
             break
         looked += len(data) >> 13
-        record = answer.records.add(oid=oid).record  # in place: a copy takes as long as half the lookup
+        record = add(oid=oid).record
         record.data, record.serial = data, revision.serial
         if revision.next_serial is not None:
             record.next_serial = revision.next_serial
-        room = asked.follow - len(answer.records)
+        room -= 1
         if into:
             if data.startswith(into):
                 wanted.extendleft(reversed(_references(data, room, known)))
         elif len(wanted) < room:
             wanted.extend(_references(data, room - len(wanted), known))
-    return pb.Event(records=answer)
+    return event
 
 
 def _references(data: bytes, most: int, known: set[bytes]) -> list[bytes]:
