@@ -83,7 +83,8 @@
 
     <key name="read-ahead" datatype="raftstorage.client.config.options.number" required="no">
       <description>
-        Objects that are brought along, at most, when it shows which ones will be loaded next; 0: none. 256 by default.
+        Objects that are brought along, at most, when it shows which ones will be loaded next; 0: none. 1000 by
+        default, which is the most.
       </description>
     </key>
 

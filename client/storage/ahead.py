@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterable
-from itertools import islice, takewhile
+from collections.abc import Container, Iterable
+from itertools import takewhile
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.references import REFERENCE
@@ -25,8 +25,8 @@ from ..cache import RecordCache
 from ..cache.records import OVERHEAD_BYTES, Figures
 from ..cluster import Call, Cluster
 
-#: Objects in one trip, at most.
-MOST = 256
+#: Objects in one trip, at most: nodes take no more.
+MOST = 1000
 #: Objects in a walk's first trip: _BEGIN at the start, then as many as the use of earlier trips allows, up to
 #: _MOST_AT_FIRST.
 _MOST_AT_FIRST, _BEGIN = 64, 8
@@ -36,8 +36,9 @@ _ENOUGH = 16
 _TRY_EVERY, _TRY = 32, 4
 #: Of each thread, so many of the latest records with references are remembered.
 _READ = 6
-#: A record's next references are looked for in so many bytes. So many of them may be passed over.
-_NEAR, _PASSED = 4096, 8
+#: A record's next references are looked for in so many bytes. So many of them may be passed over, which
+#: are not counted within _CLOSE bytes: hardly more fit in.
+_NEAR, _PASSED, _CLOSE = 4096, 8, 128
 #: An object that is loaded out of order is looked for in a record of at most _SHORT bytes: the first _JUMPS times,
 #: then each _JUMPS-th time, as a search takes long, and an application that jumps about goes on to jump.
 _SHORT, _JUMPS = 64 << 10, 16
@@ -65,30 +66,30 @@ class _Read:
     """A record that was read. `at`: behind the reference that was `followed` last. `missed`: loads since then that
     were not of its next references."""
 
-    __slots__ = ("_next", "at", "data", "followed", "missed")
+    __slots__ = ("at", "data", "followed", "missed")
 
     def __init__(self, data: bytes, at: int = 0) -> None:
         self.data = data
         self.at = at
         self.followed = False
         self.missed = 0
-        self._next: dict[bytes, int] | None = None
 
     def follow(self, oid: bytes) -> bool:
         """Goes behind the reference to `oid`, if that is one of the next."""
-        if self._next is None:
-            first = REFERENCE.search(self.data, self.at, self.at + _NEAR)
-            if first is not None and first[1] == oid:  # as mostly: the others need not be found
-                self.at, self.missed = first.end(), 0
-                return True
-            self._next = {}
-            for match in islice(REFERENCE.finditer(self.data, self.at, self.at + _NEAR), _PASSED + 1):
-                self._next.setdefault(match[1], match.end())
-        at = self._next.get(oid)
-        if at is None:
+        begin = self.at
+        at = self.data.find(oid, begin, begin + _NEAR)
+        if at < 0 or (at > begin + _CLOSE and len(REFERENCE.findall(self.data, begin, at)) > _PASSED):
             return False
-        self.at, self.missed, self._next = at, 0, None
+        self.at, self.missed = at + 8, 0
         return True
+
+    def next_unseen(self, seen: set[bytes]) -> bytes | None:
+        """Goes behind the next reference to an object that is not among `seen`. None: there is none."""
+        for match in REFERENCE.finditer(self.data, self.at):
+            if match[1] not in seen:
+                self.at = match.end()
+                return match[1]
+        return None
 
     def jump(self, oid: bytes) -> None:
         """Goes behind the reference to `oid` wherever that is: what follows may come next."""
@@ -97,31 +98,30 @@ class _Read:
             return
         at = self.data.find(oid)
         if at >= 0:
-            self.at, self._next = at + len(oid), None
+            self.at = at + 8
 
 
 class _Trip:
     """Objects that were asked for together; once they are here, those that came. `left`: not used yet."""
 
-    __slots__ = ("arrived", "asked", "came", "count", "left", "walk")
+    __slots__ = ("arrived", "asked", "count", "left", "walk")
 
     def __init__(self, oids: Iterable[bytes], walk: _Walk | None) -> None:
         self.asked = list(oids)
         self.left = set(self.asked)
-        self.came: dict[bytes, int] = {}  # the sizes of what is in the cache now
         self.count = len(self.left)
         self.walk = walk
         self.arrived = threading.Event()
 
-    def unreached(self) -> set[bytes]:
+    def unreached(self, came: Container[bytes]) -> set[bytes]:
         """Objects asked for behind the last that came: the replica followed other records' references first."""
-        return set(takewhile(lambda oid: oid not in self.came, reversed(self.asked))) if self.came else set()
+        return set(takewhile(lambda oid: oid not in came, reversed(self.asked))) if came else set()
 
 
 class _Walk:
     """One way through the objects. `agenda`: records whose references come next, and objects that were asked for,
     to be gone into once they are here. `into`: the classes that it has gone into. `again`: what the latest trip
-    did not come to."""
+    did not come to. `seen`: objects that it need not look at again, also all that came and refer to none."""
 
     __slots__ = ("again", "agenda", "before", "into", "latest", "seen", "window")
 
@@ -148,12 +148,13 @@ class ReadAhead:
     def __init__(self, cluster: Cluster, cache: RecordCache, most: int = MOST) -> None:
         self._cluster = cluster
         self._cache = cache
-        self.most = most
+        self.most = min(most, MOST)
         #: What was brought, or is on its way, and was not loaded yet.
         self.expected: dict[bytes, _Trip] = {}
         self._trips: deque[_Trip] = deque()
-        #: Trips that ended since `_settle`. The loop takes no lock: a thread that holds it may wait for the loop.
-        self._ended: deque[_Trip] = deque()
+        #: Trips that ended since `_settle`, and what each has brought. The loop takes no lock: a thread that
+        #: holds it may wait for the loop.
+        self._ended: deque[tuple[_Trip, dict[bytes, bytes]]] = deque()
         self._lock = threading.Lock()
         self._thread = _Thread()
         self._gone_into: set[bytes] = set()  # classes
@@ -196,7 +197,8 @@ class ReadAhead:
     def take(self, oid: bytes, data: bytes) -> None:
         """An object that was expected was found in the cache."""
         with self._lock:
-            self._settle()
+            if self._ended:
+                self._settle()
             trip = self.expected.pop(oid, None)
             if trip is None:
                 return
@@ -208,6 +210,8 @@ class ReadAhead:
             if walk is not None and trip is walk.latest and (used >= _ENOUGH or 2 * used >= trip.count):
                 walk.window = min(2 * walk.window, self.most)
                 self._go_on(walk)
+                # Else the loop gets the interpreter, and the replica the request, when all that came is used up.
+                self._cluster.rouse()
         if self.most:
             self.loaded(data)
 
@@ -256,19 +260,14 @@ class ReadAhead:
             if isinstance(item, bytes):
                 agenda.popleft()
                 oid = item
+            elif (unseen := item.next_unseen(seen)) is not None:
+                seen.add(oid := unseen)
             else:
-                match = REFERENCE.search(item.data, item.at)
-                if match is None:
-                    agenda.popleft()
-                    continue
-                item.at = match.end()
-                oid = match[1]
-                if oid in seen:
-                    continue
-                seen.add(oid)
+                agenda.popleft()
+                continue
             data = self._cache.peek(oid, walk.before)
             if data is not None:
-                if (its_class := _class_of(data)) in self._gone_into:
+                if REFERENCE.search(data) and (its_class := _class_of(data)) in self._gone_into:
                     agenda.appendleft(_Read(data))
                     if len(walk.into) < _CLASSES:
                         walk.into.add(its_class)
@@ -309,9 +308,8 @@ class ReadAhead:
         many.at_least = as_of = preceding(many.before)
 
         def arrived(event: pb.Event | None) -> None:
-            if event is not None:
-                trip.came = keep(self._cache, event.records, as_of, asked=walk is None)
-            self._ended.append(trip)
+            came = {} if event is None else keep(self._cache, event.records, as_of, asked=walk is None)
+            self._ended.append((trip, came))
             trip.arrived.set()
 
         self._cluster.read_soon(Call("load_many", many), as_of, arrived)
@@ -320,15 +318,16 @@ class ReadAhead:
     def _settle(self) -> None:
         """Looks at what the latest trips have brought."""
         while self._ended:
-            trip = self._ended.popleft()
-            came = trip.came
+            trip, came = self._ended.popleft()
             self._brought += len(came)
             if came:
-                self._record_bytes += (sum(came.values()) / len(came) - self._record_bytes) / 4
+                size = sum(map(len, came.values())) / len(came) + OVERHEAD_BYTES
+                self._record_bytes += (size - self._record_bytes) / 4
             self._forget(trip)
             trip.left, trip.count = set(came), len(came)
             if trip.walk is not None:
-                trip.walk.again = trip.unreached()
+                trip.walk.again = trip.unreached(came)
+                trip.walk.seen.update([oid for oid, data in came.items() if not REFERENCE.search(data)])
             if trip in self._trips:
                 self.expected.update(dict.fromkeys(came, trip))
 
@@ -339,12 +338,12 @@ class ReadAhead:
                 del self.expected[oid]
 
 
-def keep(cache: RecordCache, records: pb.Records, as_of: bytes, *, asked: bool = False) -> dict[bytes, int]:
-    """Puts records, as they were at `as_of`, into the cache. Returns the bytes that each new one takes, by oid."""
-    came: dict[bytes, int] = {}
+def keep(cache: RecordCache, records: pb.Records, as_of: bytes, *, asked: bool = False) -> dict[bytes, bytes]:
+    """Puts records, as they were at `as_of`, into the cache. Returns the data of each new one, by oid."""
+    came: dict[bytes, bytes] = {}
     for one in records.records:
         oid, record = one.oid, one.record
-        data = record.data
-        if record.serial and cache.store(oid, data, record.serial, record.next_serial or None, as_of, asked):
-            came[oid] = len(data) + OVERHEAD_BYTES
+        data, serial = record.data, record.serial
+        if serial and cache.store(oid, data, serial, record.next_serial or None, as_of, asked):
+            came[oid] = data
     return came

@@ -15,7 +15,9 @@ from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, prefetch
+from raftstorage.client.cluster.replica_stream import Connection
 from raftstorage.client.storage.errors import ClientDisconnected
+from raftstorage.node.service.validation import MAX_MANY
 
 VALUES = 300
 
@@ -92,6 +94,41 @@ def test_what_each_value_refers_to_comes_with_it(filled: Any, open_db: Callable[
     asked = served(filled)
     assert asked["load_before"] + asked["load_many"] <= 20
     assert db.storage._ahead.figures().brought < 3 * VALUES
+
+
+def test_the_next_trip_has_begun_while_the_application_goes_on(
+    open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An application that computes keeps the interpreter from the client's loop."""
+    db = open_db()
+    ahead, sent, send = db.storage._ahead, Counter[str](), Connection.send
+
+    def counted(self: Connection, call: Any, callback: Any) -> Any:
+        sent[call.kind] += 1
+        return send(self, call, callback)
+
+    monkeypatch.setattr(Connection, "send", counted)
+    went_on = 0
+    with db.transaction() as connection:
+        for value in connection.root()["list"]:
+            trips, before, has_come = len(ahead._trips), sent["load_many"], value._p_oid in ahead.expected
+            value._p_activate()
+            if has_come and len(ahead._trips) > trips:
+                assert sent["load_many"] > before
+                went_on += 1
+    assert went_on > 2
+
+
+@pytest.mark.parametrize("options", [{}, {"read_ahead": 5000}])
+def test_a_long_walk_has_trips_as_large_as_nodes_take(
+    filled: Any, open_db: Callable[..., ZODB.DB], options: dict[str, int]
+) -> None:
+    with open_db().transaction() as connection:
+        connection.root()["list"] = PersistentList(Value(number) for number in range(4000))
+    db = open_db(**options)
+    with db.transaction() as connection:
+        assert numbers(connection.root()["list"]) == list(range(4000))
+    assert max(len(trip.asked) for trip in db.storage._ahead._trips) == MAX_MANY
 
 
 def test_it_can_be_ended(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
