@@ -163,6 +163,7 @@ class EmbeddedNode:
                 hand_over=driver.transfer_leader,
                 in_thread=in_thread,
                 unwritten=durable.engine.unwritten,
+                full=(),
                 written=lambda: driver.work.written,
             )
             disk.gauge.look(space, durable.engine.unwritten())

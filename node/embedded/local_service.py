@@ -15,13 +15,14 @@ from raftstorage.node.embedded.guests import Guests
 from raftstorage.node.embedded.interpreter import is_wanted
 from raftstorage.node.embedded.loads import Loads
 from raftstorage.node.embedded.rest import Rest
-from raftstorage.node.engine.api import EngineError
+from raftstorage.node.engine.api import Applied, EngineError
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.metrics import NodeMetrics
 from raftstorage.node.service.pieces import Sending
+from raftstorage.node.service.replies import Answer
 from raftstorage.node.service.session import ClientSession, tell_live
-from raftstorage.node.service.sessions import StorageService
+from raftstorage.node.service.sessions import TELL_SECONDS, StorageService
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.transactions.oids import Reply
 from raftstorage.node.transactions.works import Claim, Work
@@ -127,6 +128,7 @@ class LocalService(StorageService):
         self.guests = Guests(self._sessions, LocalSession)
         self._names_files = False
         self._putting: set[asyncio.Task[None]] = set()
+        self._requests = {**self._requests, "finish": self._finish_asked}
 
     def _others(self) -> int:
         return super()._others() + self.loads.count
@@ -203,17 +205,31 @@ class LocalService(StorageService):
                 self._keep_votes()
                 self._coordinator.finish(identity, self._loop.time(), reply)
             else:
-                claim = votes.popleft()
-                if outcome.tid is not None and isinstance(outcome.oids, tuple):
-                    self._tell(outcome.tid, outcome.oids)
-                event = self._coordinator.committed(claim, outcome, self._loop.time())
-                reply(event)
-                if event.committed.wanted:
-                    self._transacting.go_on()
+                self._conclude(votes.popleft(), outcome, reply)
         except EngineError as error:
             with suppress(Ended):  # threads that wait for an answer are told of the end
                 self._driver.fail(error)
         return True
+
+    def _finish_asked(self, asked: pb.Finish, answer: Answer) -> None:
+        """As `finish`, for a request: mostly another process's."""
+        with suppress(Ended):  # its client finds out from the next node what was done
+            has_room = self._disk.room is not Room.NONE
+            done = self._coordinator.commit_held(asked.transaction_id, self._loop.time()) if has_room else None
+            if done is None:
+                self._transacting.finish(asked, answer)
+            else:
+                self._conclude(*done, answer)
+
+    def _conclude(self, claim: Claim, outcome: Applied, reply: Reply) -> None:
+        """Tells all clients of a transaction that was applied alone, and answers its own."""
+        with self._cork:
+            if outcome.tid is not None and isinstance(outcome.oids, tuple):
+                self._tell(outcome.tid, outcome.oids)
+            event = self._coordinator.committed(claim, outcome, self._loop.time())
+            reply(event)
+        if event.committed.wanted:
+            self._transacting.go_on()
 
     def _tell(self, tid: bytes, oids: tuple[bytes, ...]) -> None:
         """As `_applied` does, of a small transaction that was applied alone."""
@@ -221,8 +237,8 @@ class LocalService(StorageService):
             self._continuity.applied()
         others = [session for session in self._sessions if not session.hear(tid, oids)]
         if others:
-            with self._cork:
-                tell_live([(tid, oids)], others, soon=True)
+            tell_live([(tid, oids)], others, soon=True)
+            self._tell_at = self._tell_at or self._loop.time() + TELL_SECONDS  # what one has heard of on a line
         if self._reads.waiting:
             self._reads.applied()
 

@@ -147,6 +147,18 @@ class Coordinator:
             return None
         return self._log.commit(_command(claim, self._next_tid()))
 
+    def commit_held(self, identity: bytes, now: float) -> tuple[Work, Applied] | None:
+        """As `commit`, in place of `finish`, of a small transaction that is the only one held: no other will be
+        finished that could share its sync."""
+        work = self.held.get(identity)
+        if work is None or len(self.held) > 1 or work.deadline <= now or work.tid or work.parts is not None:
+            return None
+        outcome = self.commit(work)
+        if outcome is None:
+            return None
+        self.held.pop(identity)
+        return work, outcome
+
     def committed(self, claim: Claim, outcome: Applied, now: float) -> pb.Event:
         """The answer to what `commit` has done, once clients were told of the changes."""
         freed, blocked = self._reservations.release(claim), self._reservations.blocked
