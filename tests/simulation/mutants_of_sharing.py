@@ -104,11 +104,9 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         gives_the_lock_back_first,
         clients.gives_up_and_says_no,
         clients.retries_under_another_name,
+        clients.takes_a_lost_answer_for_a_no,
     )
 }
-#: Nobody has seen it caught here yet; `mutants` do.
-OPEN = {clients.takes_a_lost_answer_for_a_no.__name__: clients.takes_a_lost_answer_for_a_no}
-BY_NAME = MUTANTS | OPEN
 #: The first seed that caught each when it was last looked for.
 CAUGHT = {
     "keeps_it_whoever_comes": 2,
@@ -121,4 +119,5 @@ CAUGHT = {
     "gives_the_lock_back_first": 2,
     "gives_up_and_says_no": 21,
     "retries_under_another_name": 7,
+    "takes_a_lost_answer_for_a_no": 0,
 }

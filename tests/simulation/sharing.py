@@ -23,6 +23,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, nullconte
 from dataclasses import dataclass, field
 from functools import partial, partialmethod
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Annotated, Any
 from unittest import mock
@@ -36,6 +37,7 @@ from raftstorage.node.embedded.application_node import InUse
 from raftstorage.node.embedded.loads import Loads
 from raftstorage.node.embedded.local_service import LocalService
 from raftstorage.node.embedded.server_start import WAITS
+from raftstorage.node.service.replies import Answer, Handler
 from raftstorage.node.service.sessions import StorageService
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
@@ -46,7 +48,7 @@ from tests.simulation.checks import Broken, check_all
 from tests.simulation.choices import Objects
 from tests.simulation.client import SimClient
 from tests.simulation.history import History
-from tests.simulation.mutants_of_sharing import BY_NAME
+from tests.simulation.mutants_of_sharing import MUTANTS
 from tests.simulation.network import Network
 from tests.simulation.node import LIMITS, WAIT_SECONDS, SimNode, metrics
 from tests.simulation.packs import Replay
@@ -64,10 +66,20 @@ PAUSE_SECONDS = 0.1
 START_SECONDS, OPEN_SECONDS = (0.05, 0.5, 6.0), (0.01, 0.1, 2.0)
 STOP_SECONDS = (0.1, 1.0, 5.0)
 FAULTS = "kill the holder", "kill a client", "kill a server", "stop", "stop the holder", "close"
+#: The part of commits at which the node fails, see `_slipping`.
+SLIPS = 0.02
 #: After the last fault all commit again within this time, and a single process has the directory again.
 GET_ON_SECONDS, ALONE_SECONDS = 12.0, 20.0
 #: Until all calls have ended that were begun before; and how long nothing is to change then.
 PEACE_SECONDS, CALM_SECONDS = 30.0, 3.0
+
+
+def _slipping(handler: Handler, rng: Random, asked: Any, answer: Answer) -> None:
+    """Now and then fails at a commit that it has taken on. A node without other members never loses leadership:
+    only so it answers that it does not know the outcome."""
+    handler(asked, answer)
+    if not answer.answered and rng.random() < SLIPS:
+        raise RuntimeError("a fault in the node")
 
 
 class DirectoryNode(SimNode):
@@ -79,6 +91,9 @@ class DirectoryNode(SimNode):
         with mock.patch.object(StorageService, "__init__", clocked):
             service = LocalService(self.driver, self._identity, LIMITS, metrics(), disk, loads, self._wall_clock)
         service._is_wanted = lambda: False
+        slips = self.world.random(f"slips {self.lives}")
+        commits = {call: partial(_slipping, service._requests[call], slips) for call in ("commit", "finish")}
+        service._requests = {**service._requests, **commits}
         return service
 
     def open(self, loop: SimLoop) -> None:
@@ -543,7 +558,7 @@ class Sharing:
 
 
 def run_one(seed: int, mutant: str = "") -> Outcome:
-    with BY_NAME[mutant]() if mutant else nullcontext():
+    with MUTANTS[mutant]() if mutant else nullcontext():
         return Sharing(seed).run()
 
 
@@ -555,12 +570,12 @@ def main(
     trace: Annotated[bool, typer.Option(help="Print the whole traces, one run after another.")] = False,
 ) -> None:
     """Runs processes that share a directory, one run for each seed, while they are killed and stopped."""
-    if mutant and mutant not in BY_NAME:
-        raise typer.BadParameter(f"there are: {', '.join(BY_NAME)}", param_hint="--mutant")
+    if mutant and mutant not in MUTANTS:
+        raise typer.BadParameter(f"there are: {', '.join(MUTANTS)}", param_hint="--mutant")
     numbers = range(start, start + seeds)
     began = time.monotonic()
     if trace:
-        with BY_NAME[mutant]() if mutant else nullcontext():
+        with MUTANTS[mutant]() if mutant else nullcontext():
             outcomes = [Sharing(seed, print).run() for seed in numbers]
     else:
         with ProcessPoolExecutor(jobs) as pool:
