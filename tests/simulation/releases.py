@@ -7,22 +7,15 @@ which an empty database takes commits, though a majority of the copies was alway
 from __future__ import annotations
 
 import asyncio
-import gc
-import logging
-import os
-import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Any
 from unittest import mock
 
 import grpc.aio
-import typer
 from raftstorage.node.directory import identity
 from raftstorage.node.membership import founding, joining
 from raftstorage.node.membership.joining import members_near
@@ -32,12 +25,13 @@ from raftstorage.proto import admin_pb2 as admin_pb
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.simulation.admin_calls import AdminCalls
+from tests.simulation.command_line import run_seeds
 from tests.simulation.members_watch import decides
 from tests.simulation.mutants_of_founding import BY_NAME, EARLY
 from tests.simulation.network import Network
 from tests.simulation.pods import Pod
 from tests.simulation.watcher import Watcher
-from tests.simulation.world import SimLoop, Violation, World
+from tests.simulation.world import SimLoop, Trace, Violation, World
 
 MOST_PODS = 5
 #: Until a release without faults serves, pods that Kubernetes lets wait and nodes that catch up included.
@@ -65,7 +59,7 @@ class Release:
     `early`: a volume is lost right behind the installation, which few runs have otherwise.
     """
 
-    def __init__(self, seed: int, trace: Callable[[str], None] | None = None, *, early: bool = False) -> None:
+    def __init__(self, seed: int, trace: Trace | None = None, *, early: bool = False) -> None:
         self.world = World(f"release {seed}", trace)
         self._rng = self.world.random("operator")
         self._load = self.world.random("commits")
@@ -281,21 +275,12 @@ class Release:
 
     def run(self) -> Outcome:
         """Violation ends in the outcome."""
-        logging.disable(logging.CRITICAL)
-        gc.disable()
-        hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(finalizer=lambda generator: None)
         failure = ""
         try:
-            with self._in_simulation():
+            with self.world.lasting(), self._in_simulation():
                 self._run()
         except Violation as violation:
             failure = str(violation)
-        finally:
-            self.world.close()
-            sys.set_asyncgen_hooks(*hooks)
-            gc.enable()
-            logging.disable(logging.NOTSET)
         return Outcome(failure, self.world.digest, len(self.watcher.committed), self._lost, self._steps)
 
     @contextmanager
@@ -346,38 +331,16 @@ def _leads(pod: Pod) -> bool:
     return pod.node is not None and pod.node.up and pod.node.driver.role is Role.LEADER
 
 
-def run_one(seed: int, mutant: str = "") -> Outcome:
+def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
     with BY_NAME[mutant]() if mutant else nullcontext():
-        return Release(seed, early=mutant in EARLY).run()
+        return Release(seed, trace, early=mutant in EARLY).run()
 
 
-def main(
-    seeds: Annotated[int, typer.Option(min=1, help="How many seeds to run.")] = 1000,
-    start: Annotated[int, typer.Option("--from", min=0, help="The first seed.")] = 0,
-    jobs: Annotated[int, typer.Option(min=1, help="Processes.")] = os.cpu_count() or 1,
-    mutant: Annotated[str, typer.Option(help="Run with this mistake in the code; it should fail.")] = "",
-    trace: Annotated[bool, typer.Option(help="Print the whole traces, one run after another.")] = False,
-) -> None:
-    """Runs releases of the chart, one for each seed, whose pods start, end, and lose volumes in any order."""
-    if mutant and mutant not in BY_NAME:
-        raise typer.BadParameter(f"there are: {', '.join(BY_NAME)}", param_hint="--mutant")
-    numbers = range(start, start + seeds)
-    began = time.monotonic()
-    if trace:
-        with BY_NAME[mutant]() if mutant else nullcontext():
-            outcomes = [Release(seed, print, early=mutant in EARLY).run() for seed in numbers]
-    else:
-        with ProcessPoolExecutor(jobs) as pool:
-            outcomes = list(pool.map(partial(run_one, mutant=mutant), numbers, chunksize=4))
-    failed = {seed: each.failure for seed, each in zip(numbers, outcomes, strict=True) if each.failure}
-    for seed, failure in failed.items():
-        print(f"seed {seed}: {failure}")
-    print(
-        f"{len(outcomes)} seeds from {start} in {time.monotonic() - began:.0f} s: {len(failed)} failed; "
-        f"{sum(each.entries for each in outcomes):,} entries, {sum(each.lost for each in outcomes):,} volumes lost"
-    )
-    raise typer.Exit(bool(failed))
+def _totals(outcomes: Sequence[Outcome]) -> str:
+    entries, lost = sum(each.entries for each in outcomes), sum(each.lost for each in outcomes)
+    return f"{entries:,} entries, {lost:,} volumes lost"
 
 
 if __name__ == "__main__":
-    typer.run(main)
+    about = "Runs releases of the chart, one for each seed, whose pods start, end, and lose volumes in any order."
+    run_seeds(about, run_one, BY_NAME, _totals)

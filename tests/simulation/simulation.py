@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import gc
-import logging
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -213,21 +210,12 @@ class Simulation:
 
     def run(self) -> Result:
         """Violation and Broken end in the result; anything else is a fault of the simulator."""
-        logging.disable(logging.CRITICAL)
-        gc.disable()  # when a forgotten task is found must not depend on how much memory was used
-        hooks = sys.get_asyncgen_hooks()
-        # A process that is gone does nothing more at the end of its generators, either.
-        sys.set_asyncgen_hooks(finalizer=lambda generator: None)
         failure = ""
         try:
-            self._run()
+            with self.world.lasting():
+                self._run()
         except (Violation, Broken) as violation:
             failure = f"{type(violation).__name__}: {violation}"
-        finally:
-            self.world.close()
-            sys.set_asyncgen_hooks(*hooks)
-            gc.enable()
-            logging.disable(logging.NOTSET)
         outcomes = Counter(commit.outcome for commit in self.history.commits())
         return Result(
             failure,

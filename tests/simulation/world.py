@@ -7,18 +7,23 @@ it looks at a real clock or draws from anything but the seed.
 from __future__ import annotations
 
 import asyncio
+import gc
 import hashlib
 import heapq
 import itertools
+import logging
 import random
+import sys
 from collections import deque
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 #: Rounds of a loop before the others get their turn at the same moment.
 MOST_AT_ONCE = 20
+
+Trace: TypeAlias = Callable[[str], None]
 
 
 class Exit(SystemExit):
@@ -174,7 +179,7 @@ class SimLoop(asyncio.BaseEventLoop):
 class World:
     """`trace`: called with each line that is worth telling; `digest` is over all of them."""
 
-    def __init__(self, seed: str, trace: Callable[[str], None] | None = None) -> None:
+    def __init__(self, seed: str, trace: Trace | None = None) -> None:
         self.seed = seed
         self.now = 0.0
         self.errors: list[str] = []  # exceptions that nobody caught: always a fault
@@ -252,6 +257,22 @@ class World:
             ended = self.loops.get(loop)
             if ended is not None:
                 ended(int(end.code or 0))
+
+    @contextmanager
+    def lasting(self) -> Iterator[None]:
+        """Around a whole run: the interpreter does nothing by itself meanwhile. Closes the world."""
+        logging.disable(logging.CRITICAL)
+        gc.disable()  # when a forgotten task is found must not depend on how much memory was used
+        hooks = sys.get_asyncgen_hooks()
+        # A process that is gone does nothing more at the end of its generators, either.
+        sys.set_asyncgen_hooks(finalizer=lambda generator: None)
+        try:
+            yield
+        finally:
+            self.close()
+            sys.set_asyncgen_hooks(*hooks)
+            gc.enable()
+            logging.disable(logging.NOTSET)
 
     def close(self) -> None:
         """Lets go of all loops. What their coroutines do at their end goes nowhere."""
