@@ -79,8 +79,11 @@ class Follower:
         known = {site.history, *site.limits.leader.past}
         if standing.following and standing.history and standing.history not in known:
             raise StandingRefused(f"{self._where} is another database than the one that is followed here")
+        if standing.stopped and ((theirs := stand(site)).following or theirs.stopped):
+            # If each followed the other, neither could be promoted.
+            raise StandingRefused(f"this cluster has stopped, and {self._where} has not taken over yet")
         last = here.read_point()
-        if last != Z64 and (standing.following or standing.stopped):
+        if last != Z64 and (standing.following or (standing.stopped and last <= standing.common)):
             self._check(last)
         follow = pb.Follow(following=os.urandom(16), site=self._where, history=site.history)
         follow.origin, follow.promoted = site.site.origin, site.site.lineage.promoted

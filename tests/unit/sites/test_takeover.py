@@ -10,7 +10,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
-from raftstorage.client.sites.follower import Follower
+from raftstorage.client.sites.follower import Follower, tell_left
 from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
@@ -93,3 +93,28 @@ def test_the_site_is_told_later_and_only_once(sites: Sites, storages: Storages) 
     with pytest.raises(StandingRefused, match="follows no other"):
         follower.begin()
     assert commit(there, {z64: (z64, b"1")}), "somebody has decided"
+
+
+def test_the_old_site_follows_only_when_the_new_one_has_taken_over(sites: Sites, storages: Storages) -> None:
+    """Its program may be there all the time, and the command may break off."""
+    (site, here), (there, _) = sites, storages
+    serial = commit(there, {z64: (z64, b"1")})
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(NotAllHere):
+        break_off(patched, 1)
+        take_over(site, here, "there:1", new_takeover())
+    back = Follower(here, site, "here:1")
+    with pytest.raises(StandingRefused, match="has not taken over yet"):
+        back.begin()
+    assert take_over(site, here, "there:1", new_takeover()) == serial
+    back.begin()
+    assert stand(site).following
+
+
+def test_an_old_site_with_transactions_of_its_own_says_so(sites: Sites, storages: Storages) -> None:
+    (site, here), (there, _) = sites, storages
+    Follower(site, here, "there:1").begin()
+    commit(there, {z64: (z64, b"1")})
+    open_alone(here, new_takeover())
+    tell_left(site, here, stand(here))
+    with pytest.raises(StandingRefused, match="has transactions after"):
+        Follower(here, site, "here:1").begin()
