@@ -52,6 +52,8 @@ class Sites(Packing):
                 standing.lineage.CopyFrom(self._lineage(command))
                 if standing.lineage.with_ids and not self.standing.lineage.with_ids:
                     standing.following = asked.follow.following  # a reader without ids has to say so again
+                if standing.stopped or (self.standing.following and not standing.following):
+                    outcome = self._end_collecting(index, changes)
         elif news == "told":
             if not standing.site or standing.following or standing.stopped or asked.told != standing.takeover:
                 return outcome
@@ -135,6 +137,18 @@ class Sites(Packing):
             if lineage.whole:
                 self._next_oid = max(self._next_oid, asked.open.oids)
         return lineage
+
+    def _end_collecting(self, index: int, changes: list[Change]) -> Applied:
+        """Writes go to the other site, or come from there: the rest of a pack's garbage is left for the next one.
+        The site that is written to may refer to it again, and the other one would not know."""
+        self._apply_collect(index, pb.CollectCommand(pack_id=self.pack.pack_id, last=True), changes)
+        return Applied(index, pack=self.pack)
+
+    def _apply_own_pack(self, index: int, command: pb.PackCommand, changes: list[Change]) -> Applied:
+        """Its leader may have taken it right before the cluster stopped."""
+        if (why := self.closed_to(pb.Transaction())) and self._all_know(LINEAGE_LEVEL):
+            return Applied(index, refused=why, closed=True)
+        return self._apply_pack(index, command, changes)
 
     def _is_next(self, event: pb.PackEvent) -> bool:
         """False: the event has taken effect here before."""

@@ -173,7 +173,7 @@ class Engine(Sites, Listing, Verifying):
             case "allocate":
                 return self._allocate(index, command.allocate.count)
             case "pack":
-                return self._apply_pack(index, command.pack, changes)
+                return self._apply_own_pack(index, command.pack, changes)
             case "collect":
                 return self._apply_collect(index, command.collect, changes)
             case "marks":

@@ -194,7 +194,7 @@ class Packer:
         if entry.term != asked.term:
             return lost()
         if outcome.pack is None:
-            return failed(pb.INVALID, outcome.refused or "refused")
+            return failed(pb.READ_ONLY if outcome.closed else pb.INVALID, outcome.refused or "refused")
         return (
             pb.Event(pack=self.state())
             if outcome.pack.pack_id == asked.pack.pack_id

@@ -1,0 +1,58 @@
+"""What is under way when writes go to the other site, and what comes late, does no harm."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftstorage.node.engine.api import Applied
+from raftstorage.node.engine.memory import MemoryEngine
+from raftstorage.node.engine.state import Engine
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import LINEAGE_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.unit.engine.commands import feed, p64
+from tests.unit.engine.test_sites import TAKEOVER, brought, follow, pack, stand, stop, write
+
+PACK_ID = b"p" * 16
+
+
+def cluster() -> Engine:
+    engine = MemoryEngine()
+    members = replace(Membership.initial({1: "a:1"}), level=LINEAGE_LEVEL).encode()
+    engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, members))
+    return engine
+
+
+def own_pack(engine: Engine, tid: int) -> Applied:
+    command = pb.Command(pack=pb.PackCommand(pack_id=PACK_ID, tid=p64(tid), collect=True))
+    return feed(engine, command.SerializeToString())[0]
+
+
+def collect(engine: Engine, oid: int) -> Applied:
+    return feed(engine, pb.Command(collect=pb.CollectCommand(pack_id=PACK_ID, oids=p64(oid))).SerializeToString())[
+        0
+    ]
+
+
+def test_a_site_that_has_stopped_removes_nothing_more() -> None:
+    engine = cluster()
+    write(engine, 5)
+    write(engine, 6)
+    own_pack(engine, 5)
+    assert stop(engine).pack == engine.pack and engine.pack.collected
+    assert collect(engine, 5).refused and engine.current_serial(p64(5))
+    assert own_pack(engine, 6).closed and engine.packed == p64(5)
+
+
+def test_a_take_over_waits_for_no_more_garbage_of_the_site() -> None:
+    """Else no pack would be taken until the leader changes."""
+    engine = cluster()
+    follow(engine)
+    feed(engine, brought(10, 1))
+    pack(engine, 1, 10)
+    follow(engine)
+    assert engine.pack_state().phase == "marking"
+    stand(engine, open=pb.Open(takeover=TAKEOVER))
+    assert engine.pack_state().phase == "removing"
