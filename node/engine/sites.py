@@ -109,13 +109,15 @@ class Sites(Packing):
         """As `_follow`."""
         if len(asked.takeover) != 16 or not 0 < len(asked.site) <= MOST_SITE:
             return "a take-over without a name or addresses"
-        if standing.stopped and asked.takeover == standing.takeover:
+        common, knows = asked.common or self.last_tid, self._all_know(LINEAGE_LEVEL)
+        if standing.stopped and knows:  # a take-over that has stopped it may have gone on without its answer
+            common = min(common, standing.common)
+        elif standing.stopped and asked.takeover == standing.takeover:
             return ""
-        if standing.following:
+        elif standing.following:
             return f"the cluster follows {standing.site}"
-        if asked.takeover == standing.takeover:
+        elif asked.takeover == standing.takeover or (knows and 0 < asked.promoted <= standing.lineage.other):
             return "somebody has opened the cluster again after this take-over"
-        common = asked.common or self.last_tid
         stopped = pb.Standing(site=asked.site, stopped=True, takeover=asked.takeover, common=common)
         standing.CopyFrom(stopped)
         return ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from raftstorage.node.engine.api import Applied
 from raftstorage.node.engine.memory import MemoryEngine
 from raftstorage.node.engine.state import Engine
@@ -56,3 +57,25 @@ def test_a_take_over_waits_for_no_more_garbage_of_the_site() -> None:
     assert engine.pack_state().phase == "marking"
     stand(engine, open=pb.Open(takeover=TAKEOVER))
     assert engine.pack_state().phase == "removing"
+
+
+@pytest.mark.parametrize("commons", [(b"", p64(5)), (p64(5), b"")])
+@pytest.mark.parametrize("second", [TAKEOVER, b"u" * 16])
+def test_a_site_that_is_stopped_twice_knows_what_only_it_has(commons: tuple[bytes, bytes], second: bytes) -> None:
+    """The answer to a stop was lost, or two commands ran at once, and the other site was opened without."""
+    engine = cluster()
+    write(engine, 5)
+    write(engine, 6)
+    for takeover, common in zip((TAKEOVER, second), commons, strict=True):
+        assert stop(engine, takeover, common=common).refused == ""
+    assert "has transactions after 0000000000000005" in follow(engine).refused
+
+
+def test_the_news_of_a_take_over_does_not_stop_who_has_taken_over_since() -> None:
+    engine = cluster()
+    news = pb.Stop(takeover=TAKEOVER, site="new:1", common=p64(0), promoted=1000)
+    stand(engine, stop=news)
+    stand(engine, follow=pb.Follow(following=b"f" * 16, site="new:1", promoted=1000))
+    stand(engine, open=pb.Open(takeover=b"u" * 16, told=True))
+    assert "opened the cluster again" in stand(engine, stop=news).refused
+    assert write(engine, 5).tid
