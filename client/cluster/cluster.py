@@ -11,7 +11,7 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -386,6 +386,10 @@ class Cluster:
         """An object's newest revision before `before`, where this process has the database. None: `load` is to be
         asked."""
         return None
+
+    def load_all_here(self, oids: Sequence[bytes], before: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """As `load_here`: the data and serials of most of these objects."""
+        return {}
 
     def load(self, oid: bytes, before: bytes, at_least: bytes) -> pb.Record:
         """An object's newest revision before `before`, from any replica that has applied `at_least`.

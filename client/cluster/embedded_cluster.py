@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -93,6 +93,11 @@ class EmbeddedCluster(Cluster):
         """See `Cluster.load_here`."""
         loads = self._replicas.loads()
         return None if loads is None else loads.load(oid, before)
+
+    def load_all_here(self, oids: Sequence[bytes], before: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """See `Cluster.load_all_here`."""
+        loads = self._replicas.loads()
+        return {} if loads is None else loads.load_all(oids, before)
 
     def put_off(self, work: Callable[[], object]) -> bool:
         """See `Cluster.put_off`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import islice
 
@@ -144,6 +144,13 @@ class Loading:
         with as_zodb(oid):
             call = Call("load_serial", pb.LoadSerial(oid=oid, serial=serial, at_least=at_least))
             return self.cluster.read(call, at_least).record.data
+
+    def load_all_here(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """Data and serials of the newest revisions before `tid`, of those objects that this process reads itself.
+        `loadBefore` is to be asked for the others."""
+        found = self.cluster.load_all_here(oids, self._until(tid)[0]) if self.cluster.reads_here else {}
+        self.cache.misses += len(found)
+        return found
 
     def prefetch(self, oids: Iterable[bytes], tid: bytes) -> None:
         """Starts to load the newest revisions before `tid` into the cache; see IPrefetchStorage. Errors are

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from raftstorage.node.engine.api import EngineError, Revision
 from raftstorage.node.engine.state import Engine
@@ -32,6 +32,17 @@ class Loads:
             return None if self._closed else self._engine.load_whole(oid, tid)
         except EngineError:
             return None
+        finally:
+            self._leave()
+
+    def load_all(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """See `Engine.load_all_whole`."""
+        self.count += len(oids)
+        try:
+            self._reading.append(None)
+            return {} if self._closed else self._engine.load_all_whole(oids, tid)
+        except EngineError:
+            return {}
         finally:
             self._leave()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from raftstorage.node.engine.api import Z64, Changed, EngineError, Pack, Packed, Position, Revision, TooLarge
@@ -200,6 +200,19 @@ class Reading:
         if data is None or (serial <= packed and after is not None and after <= packed):
             return None
         return Revision(data, serial, after)
+
+    def load_all_whole(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """Data and serials of those that are small, as `load_whole` finds them, and with fewer calls for each."""
+        bound = min(before_tid(tid), self.written_tid)
+        records: dict[bytes, tuple[bytes, bytes]] = {}
+        if self._dropped or len(tid) != 8:
+            return records
+        for oid in sorted(oid for oid in oids if len(oid) == 8):  # neighbours are found by a step
+            found, following = self._store.around("records", oid + bound, 8)
+            is_seen = following is None or following[8:] > self.pack.tid
+            if found is not None and is_seen and (data := read_inline(*found)) is not None:
+                records[oid] = data, found[0][8:]
+        return records
 
     def load_serial(self, oid: bytes, serial: bytes) -> bytes:
         """That revision's data. KeyError when there is none, or it has no data, or it was packed away."""

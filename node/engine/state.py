@@ -37,8 +37,8 @@ MAX_ALLOCATION = 1 << 20
 
 
 class Engine(Sites, Listing, Verifying):
-    """What an engine is, over any KeyValueStore. It is used from one thread, but for `flush`, `load_whole` and
-    `fits`. Entries are applied in log order, each once.
+    """What an engine is, over any KeyValueStore. It is used from one thread, but for `flush`, `load_whole`,
+    `load_all_whole` and `fits`. Entries are applied in log order, each once.
 
     `apply` takes some milliseconds for an entry that keeps to FRAGMENT_BYTES and FRAGMENT_ITEMS of `fragments`.
     It writes data and applied index in one atomic batch. A crash loses a tail of applied entries, never

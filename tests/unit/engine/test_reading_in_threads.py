@@ -81,6 +81,9 @@ def test_what_other_threads_are_told_is_what_the_loop_is_told(engine: Engine, rn
         if found is not None:
             loaded += 1
             assert found == engine.load_before(oid, tid)
+        alone = {each: engine.load_whole(each, tid) for each in map(p64, OIDS)}
+        together = engine.load_all_whole(alone, tid)
+        assert together == {each: revision[:2] for each, revision in alone.items() if revision is not None}
         asked = change(*rng.sample(OIDS, 2), checks=(rng.choice(OIDS),))
         for each in asked.records:
             each.base_serial = engine.current_serial(each.oid) or b""
@@ -112,6 +115,8 @@ def test_threads_read_what_their_snapshots_have_while_others_commit_and_packs_ru
                 found += 1
                 assert (revision.serial, revision.data) == (p64(expected), data(oid, expected))
                 assert revision.next_serial is None or revision.next_serial >= p64(before)
+            for record in engine.load_all_whole([p64(oid)], p64(before)).values():
+                assert record == (data(oid, expected), p64(expected))
         return found
 
     with ThreadPoolExecutor(3) as pool:
@@ -131,3 +136,4 @@ def test_threads_read_what_their_snapshots_have_while_others_commit_and_packs_ru
 def test_no_other_thing_is_taken_for_an_oid(engine: Engine, oid: bytes) -> None:
     Writer(engine, random.Random(1)).step()
     assert engine.load_whole(oid, p64(100)) is None
+    assert engine.load_all_whole([oid], p64(100)) == {}
