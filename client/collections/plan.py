@@ -11,7 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cached_property, partial
 from inspect import get_annotations
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -60,15 +60,22 @@ class Scope:
         self.members = collection._members
         self.looked_at = 0  # so many objects
         self._loads = loads
-        self._cache = self.jar.cache if hasattr(self.jar, "cache") else self.jar._cache  # of ZODB
+        is_ours = hasattr(self.jar, "get_loaded")  # else it is of ZODB
+        self._cache = self.jar.cache if is_ours else self.jar._cache
+        self._expect = self.jar.snapshot.expect if is_ours else self.jar.prefetch
+        #: Gives a member with its state.
+        self.load: Callable[[bytes], Any] = self.jar.get_loaded if is_ours else partial(_loaded, self.jar)
 
-    def load(self, oid: bytes) -> Any:
-        """A member with its state."""
-        if hasattr(self.jar, "get_loaded"):
-            return self.jar.get_loaded(oid)
-        found = self.jar.get(oid)  # of ZODB
-        found._p_activate()
-        return found
+    def expect(self, oids: Sequence[bytes]) -> None:
+        """These members are loaded next: together they take less time."""
+        missing = [oid for oid in oids if self._is_ghost(oid)]
+        if len(missing) > 1:
+            self._expect(missing)
+
+    def _is_ghost(self, oid: bytes) -> bool:
+        """Or not in memory at all."""
+        found = self._cache.get(oid)
+        return found is None or found._p_changed is None
 
     @cached_property
     def size(self) -> int:
@@ -88,11 +95,10 @@ class Scope:
         for begin in range(0, len(numbers), MOST):
             some = numbers[begin : begin + MOST]
             oids = [number.to_bytes(8) for number in some]
-            if len(oids) > 1:
-                self.jar.prefetch(oids)
+            self.expect(oids)
             self.looked_at += len(some)
             for oid, number in zip(oids, some, strict=True):
-                was_ghost = getattr(self._cache.get(oid), "_p_changed", None) is None
+                was_ghost = self._is_ghost(oid)
                 member = self.load(oid)
                 cls, state = type(member), state_of(member)
                 found = matches is None or matches(cls, state)
@@ -450,6 +456,13 @@ def growing(lists: Iterable[list[Item]]) -> Iterator[list[Item]]:
             yield some[begin : begin + many]
             begin += many
             many += many // 2
+
+
+def _loaded(jar: Any, oid: bytes) -> Any:
+    """`Connection.get_loaded` for a connection of ZODB's."""
+    found = jar.get(oid)
+    found._p_activate()
+    return found
 
 
 def _except(numbers: list[int], without: Iterable[int]) -> list[int]:

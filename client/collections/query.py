@@ -109,8 +109,7 @@ class Query(Generic[Member]):
         numbers = self._numbers(scope)
         many = FEWEST
         while oids := [number.to_bytes(8) for number in islice(numbers, many)]:
-            if len(oids) > 1:
-                scope.jar.prefetch(oids)
+            scope.expect(oids)
             yield from map(scope.load, oids)
             many = min(many * 2, MOST)
 

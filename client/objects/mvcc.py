@@ -20,6 +20,8 @@ from .turns import Turns
 
 #: An idle connection remembers so many changed objects; with more it loads all anew.
 MOST_CHANGES = 100_000
+#: When more records were read ahead and not loaded, they are dropped: queries were broken off.
+MOST_EXPECTED = 1000
 
 
 class Listener(Protocol):
@@ -123,6 +125,10 @@ class Snapshot:
         if hasattr(self.storage, "prefetch"):
             self.storage.prefetch(oids, self.before)
 
+    def expect(self, oids: Sequence[bytes]) -> None:
+        """These objects are loaded next. Other than `prefetch` it may read them now."""
+        self.prefetch(oids)
+
     def commit(self, transaction: Any, oids: Collection[bytes]) -> tuple[bytes, Sequence[bytes]] | None:
         """Votes and finishes at once, where no other database takes part. Returns the tid, and the oids whose
         conflicts were resolved; None: the storage cannot do it, and nothing was done."""
@@ -149,6 +155,9 @@ class _Told(Snapshot):
         self._load = storage.loadBefore
         self._sync = getattr(storage, "sync", None)
         self._commit = getattr(storage, "commit_at_once", None)
+        # Of the class: a storage that wraps ours, as one that compresses, passes on all that it does not know.
+        self._reads_many = hasattr(type(storage), "load_all_here")
+        self._expected: dict[bytes, tuple[bytes, bytes]] = {}  # records as of `before`, until they are loaded
 
     def changed(self, tid: bytes, oids: Iterable[bytes]) -> None:
         with self._lock:
@@ -166,6 +175,7 @@ class _Told(Snapshot):
         if ask and self._sync is not None:
             self._sync()
         last = self.storage.lastTransaction()
+        self._expected.clear()
         with self._lock:  # a change may have arrived since
             self.before = after(max(last, self._last))
             changes = self._changes
@@ -175,13 +185,20 @@ class _Told(Snapshot):
         return None if changes is None else list(changes)
 
     def load(self, oid: bytes) -> tuple[bytes, bytes]:
-        found = self._load(oid, self.before)
+        found = self._expected.pop(oid, None) or self._load(oid, self.before)
         if found is None:
             raise POSException.ReadConflictError(
                 "the object is newer than this transaction, or a pack has removed what it should see: run the "
                 "transaction again, as `db.run` does", oid=oid,
             )  # fmt: skip
         return found[0], found[1]
+
+    def expect(self, oids: Sequence[bytes]) -> None:
+        if len(self._expected) > MOST_EXPECTED:
+            self._expected.clear()
+        if self._reads_many:
+            self._expected |= self.storage.load_all_here(oids, self.before)
+        self.prefetch(oids)
 
     def commit(self, transaction: Any, oids: Collection[bytes]) -> tuple[bytes, Sequence[bytes]] | None:
         if self._commit is None:
