@@ -110,13 +110,15 @@ class Sites(Packing):
         if len(asked.takeover) != 16 or not 0 < len(asked.site) <= MOST_SITE:
             return "a take-over without a name or addresses"
         common, knows = asked.common or self.last_tid, self._all_know(LINEAGE_LEVEL)
+        if knows and 0 < asked.promoted <= min(standing.lineage.other, standing.lineage.promoted):
+            return "the cluster has taken writes again after this take-over"
         if standing.stopped and knows:  # a take-over that has stopped it may have gone on without its answer
             common = min(common, standing.common)
         elif standing.stopped and asked.takeover == standing.takeover:
             return ""
         elif standing.following:
             return f"the cluster follows {standing.site}"
-        elif asked.takeover == standing.takeover or (knows and 0 < asked.promoted <= standing.lineage.other):
+        elif asked.takeover == standing.takeover:
             return "somebody has opened the cluster again after this take-over"
         stopped = pb.Standing(site=asked.site, stopped=True, takeover=asked.takeover, common=common)
         standing.CopyFrom(stopped)
