@@ -135,7 +135,13 @@ class Commits(Leftovers):
             ("id_order", order, seal(identity)),
         )
         previous, self.last_tid = self.last_tid, tid
+        if previous < self.whole_from <= tid:
+            self._became_whole(index, changes)
         return Applied(index, identity, tid, oids, previous=previous)
+
+    def _became_whole(self, index: int, changes: list[Change]) -> None:
+        """The cluster can be read again: see `Sites`."""
+        raise NotImplementedError
 
     def _commit_plain(self, index: int, commit: pb.CommitCommand, changes: list[Change]) -> Applied | None:
         """Does what `_commit` would, for small new revisions without conflicts and nothing else, as nearly all

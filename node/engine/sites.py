@@ -37,6 +37,12 @@ class Sites(Packing):
         """False: a pack has removed from the site what was not brought yet: no moment here is whole."""
         return self.whole_from <= self.last_tid
 
+    def _became_whole(self, index: int, changes: list[Change]) -> None:
+        """The pack that did not wait takes effect here at once: moments before it lack what it has removed."""
+        if self._all_know(LINEAGE_LEVEL):
+            pack_id = self.standing.following[:8] + self.whole_from
+            self._apply_pack(index, pb.PackCommand(pack_id=pack_id, tid=self.whole_from), changes)
+
     def _apply_stand(self, index: int, command: pb.StandCommand, changes: list[Change]) -> Applied:
         asked, standing = command.stand, pb.Standing()
         standing.CopyFrom(self.standing)

@@ -53,7 +53,7 @@ def welcome_message(
         protocol_version=speaks[1],
         min_protocol_version=speaks[0],
         level=leader.level,
-        packed=driver.engine.packed,
+        packed=max(driver.engine.packed, driver.engine.whole_from),
         cluster_id=cluster_id,
         node_id=driver.node_id,
         last_tid=driver.engine.last_tid,

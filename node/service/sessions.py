@@ -204,6 +204,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """Queues invalidations on every session before anything that shows what was applied."""
         if self._continuity.expected:
             self._continuity.applied()
+        if self._engine.whole_from > self._standing.whole_from:
+            self._end_all("a pack of the site that is followed has removed changes; come again")
         with self._cork:
             self._tell_applied(entries)
 
@@ -258,8 +260,13 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def _installed(self) -> None:
         """What a snapshot brought was never told entry by entry: clients come back and ask what they missed."""
         self._named = self._driver.committed_membership
+        self._end_all("the node was brought up to date by a snapshot")
+
+    def _end_all(self, why: str) -> None:
+        """Clients hear of no later change before their next Welcome, which tells whether they miss any."""
         for session in self._sessions:
-            session.end(grpc.StatusCode.UNAVAILABLE, "the node was brought up to date by a snapshot")
+            session.live = False
+            session.end(grpc.StatusCode.UNAVAILABLE, why)
 
     def _tell_leader(self) -> None:
         event = pb.Event(leader=self._leader())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from raftstorage.node.engine.api import Applied
+from raftstorage.node.engine.api import Applied, Packed
 from raftstorage.node.engine.memory import MemoryEngine
 from raftstorage.node.engine.state import Engine
 from raftstorage.node.raft.membership import Membership
@@ -81,3 +81,17 @@ def test_the_news_of_a_take_over_does_not_stop_who_has_taken_over_since() -> Non
     assert write(engine, 5).tid
     stop(engine, b"v" * 16)
     assert stand(engine, stop=news).refused and engine.standing.common == p64(5)
+
+
+def test_a_moment_that_a_pack_has_torn_cannot_be_read() -> None:
+    """Object 1 was changed at 15, too, and that revision was gone before it could be brought."""
+    engine = cluster()
+    follow(engine)
+    feed(engine, brought(10, 1, 2))
+    stand(engine, reached=pb.Reached(whole_from=p64(20)))
+    feed(engine, brought(15, 2), brought(20, 1))
+    with pytest.raises(Packed):
+        engine.load_before(p64(1), p64(16))
+    pack(engine, 1, 20)
+    pack(engine, 2, 20, 2, last=True)
+    assert engine.current_serial(p64(2)) is None, "its garbage comes as that of any pack"

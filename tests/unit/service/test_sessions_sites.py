@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import grpc
 from raftstorage.proto import SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
@@ -48,7 +49,10 @@ async def test_reads_wait_for_a_moment_that_is_whole() -> None:
         await client.ask(stand=FOLLOW)
         load = pb.LoadBefore(oid=bytes(8), before=b"\x7f" * 8)
         assert (await client.ask(load_before=load)).failure.reason == pb.NO_SUCH_OBJECT
-        await client.ask(stand=pb.Stand(reached=pb.Reached(whole_from=timestamp_tid(9.0))))
+        await client.send(stand=pb.Stand(reached=pb.Reached(whole_from=timestamp_tid(9.0))))
+        assert await client.code() == grpc.StatusCode.UNAVAILABLE
+        client = it.connect()
+        assert (await client.hello()).welcome.packed == timestamp_tid(9.0), "so a client drops its cache"
         assert (await client.ask(load_before=load)).failure.reason == pb.LAGGING
 
 
