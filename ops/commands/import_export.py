@@ -11,6 +11,8 @@ from raftstorage.ops.connecting import check_addresses
 from raftstorage.ops.console import echo, guard, print_json
 from raftstorage.ops.parameters import ClusterWait, Json
 from raftstorage.ops.status import DEFAULT_ADDRESSES
+from raftstorage.proto.tids import Z64
+from raftstorage.proto.words.names import MOMENT, parse_moment
 from rich.console import Console
 
 if TYPE_CHECKING:
@@ -102,6 +104,9 @@ def export(
             help="Take what the nodes in reach have, without a leader; newer commits may be missing.",
         ),
     ] = False,
+    since: Annotated[
+        str, typer.Option(help=f"Only the transactions from then on, which are no whole database: {MOMENT}.")
+    ] = "",
 ) -> None:
     """Copy a cluster's database, as of now, into a Data.fs or another storage, or what is new in it."""
     require_zodb("raftstorage export")
@@ -111,12 +116,17 @@ def export(
     from raftstorage.ops.moving.showing import Bars
 
     check_addresses(from_)
+    first = parse_moment(since) if since else Z64
+    if since and current:
+        raise ValueError("--since and --current: give one of them")
     with (
         ClusterPlace(from_, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
         open_target(target, blob_dir) as place,
     ):
         bars = Bars(Console(stderr=True))
-        outcome = copy(cluster, place, bars, current_only=current, verify=verify, same_database=same_database)
+        outcome = copy(
+            cluster, place, bars, current_only=current, verify=verify, same_database=same_database, since=first
+        )
     _show(outcome, "exported", as_json)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftstorage.client.storage.blob_copies import may_have_blob
 from raftstorage.ops.command_error import CommandError
-from raftstorage.proto.tids import Z64, after
+from raftstorage.proto.tids import Z64, after, preceding
 from ZODB.POSException import POSKeyError
 
 from .comparing import Counts, Side, compare
@@ -48,12 +48,14 @@ def copy(
     current_only: bool = False,
     verify: bool | None = None,
     same_database: bool = False,
+    since: bytes = Z64,
 ) -> Outcome:
     """Copies the transactions that `source` has now and `target` lacks.
 
     `current_only`: only current revisions, with their transactions. `verify`: compare everything afterwards
     (True), nothing (False), or what this run has copied (None). `same_database`: trust the caller that the target
-    is an earlier state of the source, when packs have left no common transaction.
+    is an earlier state of the source, when packs have left no common transaction. `since`: earlier transactions
+    are left out.
 
     CommandError: the target is no earlier state (`exit_code` 2; nothing was written), a transaction was refused,
     or the comparison found a difference. After any error another run continues where this one ended.
@@ -73,14 +75,22 @@ def copy(
             f"{outcome.last.hex()}: it is no earlier state of it. Nothing was written",
             2,
         )
+    if since > outcome.last:
+        raise CommandError(f"{source.name} has no transaction from {since.hex()} on. Nothing was written", 2)
+    if Z64 < outcome.had < since and next(source.transactions(after(outcome.had), preceding(since)), None):
+        raise CommandError(
+            f"{target.name} ends with {outcome.had.hex()}, and would lack what came between that and "
+            f"{since.hex()}: name a new file. Nothing was written",
+            2,
+        )
     if outcome.had != Z64:
         _check_common(source, target, outcome.had, current_only, same_database)
-    start = after(outcome.had)
+    start = max(after(outcome.had), since)
     with _writing():
         if start <= outcome.last:
             _bring(source, target, start, outcome, bars, current_only)
         if verify is not False and (verify or start <= outcome.last):
-            _verify(source, target, Z64 if verify else start, outcome, bars, current_only)
+            _verify(source, target, since if verify else start, outcome, bars, current_only)
     return outcome
 
 

@@ -1,0 +1,46 @@
+"""An export of the transactions from some tid on, as of a site that another one has taken over from."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from raftstorage.client import Blob
+from raftstorage.client import open as open_database
+from raftstorage.proto.tids import after
+from ZODB.FileStorage import FileStorage
+
+from tests.forked import run_command
+
+
+def test_just_these_with_their_blobs_and_what_an_undo_brought_back(tmp_path: Path, place: str) -> None:
+    file, blobs = tmp_path / "only.fs", str(tmp_path / "blobs")
+
+    def export(since: bytes) -> int:
+        words = ["export", str(file), "--from", place, "--blob-dir", blobs, "--since", since.hex()]
+        return run_command(*words, timeout=60).returncode
+
+    def change(*values: object) -> list[bytes]:
+        with open_database(place, blob_dir=str(tmp_path / "cache")) as db:
+            tids = []
+            for value in values:
+                if isinstance(value, bytes):
+                    db.undo(value)
+                else:
+                    db.run(lambda connection, value=value: connection.root().update(value=value))
+                tids.append(db.storage.lastTransaction())
+            return tids
+
+    _, common = change("first", "second")
+    assert export(after(common)) == 2 and not file.exists(), "there is nothing"
+    own = change(common, Blob(b"blob"))
+    assert export(after(common)) == 0
+    own += change("later", "and later")
+    assert export(own[-1]) == 2, "it would have a gap"
+    assert export(after(common)) == 0
+    with closing(FileStorage(str(file), read_only=True, blob_dir=blobs)) as only:
+        found = {each.tid: list(each) for each in only.iterator()}
+        assert list(found) == own
+        assert b"first" in found[own[0]][0].data
+        (blob,) = (record for record in found[own[1]] if b"ZODB.blob\nBlob\nq\x00.\x80" in record.data)
+        assert Path(only.loadBlob(blob.oid, own[1])).read_bytes() == b"blob"
