@@ -166,7 +166,10 @@ def serve(
     ] = "",
     followed: Annotated[
         str,
-        typer.Option("--follow", help="Nodes of another cluster, host:port,...: follow it, and only be read."),
+        typer.Option(
+            "--follow",
+            help="Nodes of another cluster, host:port,..., or backup:PLACE: follow it, and only be read.",
+        ),
     ] = "",
     follow_tls: Annotated[
         Path | None, typer.Option(help="With --follow: a reader's TLS directory for it. Default: as --tls.")

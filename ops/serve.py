@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from raftstorage.ops.both_sites import named
 from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.command_error import require_node
-from raftstorage.ops.connecting import check_addresses
 from raftstorage.proto.net.tls import TLS_VARIABLE
 
 
@@ -34,9 +34,9 @@ def become_node(directory: Path, listen: str, advertise: str, metrics: str, more
 def start_follower(site: str, site_tls: Path | None, address: str, more: Sequence[str]) -> None:
     """Starts `raftstorage follow` beside the node that this process becomes, and that ends with it.
 
-    `address`: where others reach that node. `more`: its further options. ValueError: `site` has no addresses.
+    `address`: where others reach that node. `more`: its further options. ValueError: `site` names nothing.
     """
-    check_addresses(site)
+    site = named(site)
     environment = os.environ | {PARENT_VARIABLE: str(os.getpid())}
     if tls := _value("--tls", more):
         environment[TLS_VARIABLE] = tls

@@ -208,7 +208,11 @@ class Archive:
     def refresh(self) -> None:
         """Before a run: sees what others have written. BackupError: what this process has written is gone."""
         if self.manifest.number and (self.store.may_go or time.time() - self._looked >= FRESH_SECONDS):
-            self._adopt(self._there())
+            self.look()
+
+    def look(self) -> None:
+        """As `refresh`, however new the manifest is."""
+        self._adopt(self._there())
 
     def _there(self) -> Manifest:
         """The newest one. Unavailable: the backup is gone, perhaps with its disk."""
@@ -226,6 +230,8 @@ class Archive:
         if self.manifest.number and newest.backup != self.manifest.backup:
             raise BackupError(f"{self.store.name}: another backup was begun there: name an empty place")
         self.manifest = newest
+        known = {part.name for part in newest.parts}
+        self._segments = {name: each for name, each in self._segments.items() if name in known}
 
     def publish(self, change: Callable[[Manifest], Manifest | None]) -> None:
         """Makes what `change` makes of the newest manifest the next one. None: there is nothing to change."""
@@ -243,9 +249,7 @@ class Archive:
                 if newest is not None:
                     self._adopt(newest)
             else:
-                self.manifest = new
-                known = {part.name for part in new.parts}
-                self._segments = {name: each for name, each in self._segments.items() if name in known}
+                self._adopt(new)
                 return
 
     def write(self, begin: bytes, fill: Callable[[SegmentWriter], tuple[bytes, bytes]]) -> Part:

@@ -19,7 +19,7 @@ from urllib.parse import unquote
 import zope.interface
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, after, preceding, seconds_of
-from raftstorage.proto.words.names import time_of
+from raftstorage.proto.words.names import BACKUP, time_of
 
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
@@ -29,7 +29,7 @@ from .stores import BackupError, Missing, open_store
 
 #: Above every tid.
 _LAST = b"\x7f" + b"\xff" * 7
-SCHEME = "backup:"
+SCHEME = BACKUP
 
 F = TypeVar("F", bound=Callable[..., Any])
 

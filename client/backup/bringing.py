@@ -267,7 +267,10 @@ class _Run:
 
     def _pack(self, writer: SegmentWriter, event: pb.PackEvent) -> None:
         self.packs = event.number
-        writer.packed(Packed(event.tid, event.collect, event.oids))
+        if event.oids or not event.last:
+            writer.packed(Packed(event.tid, event.collect, event.oids))
+        if event.last:  # a cluster that follows the backup removes nothing before it knows all garbage
+            writer.packed(Packed(event.tid, False))
 
     def _whole_from(self, begin: bytes) -> bytes:
         return self._packed if self._packed > begin else Z64

@@ -20,7 +20,7 @@ from ..storage.bulk import restore_all
 from ..storage.errors import as_zodb
 from ..zodb import TransactionRecord
 from .archive import Archive, Part, blob_name
-from .segments import Head, Item, Revision
+from .segments import BlobOf, Head, Item, Packed, Revision
 from .stores import BackupError
 
 #: In the directory that a restore works in, and held by it.
@@ -79,12 +79,8 @@ class _Source:
 
     def iterator(self) -> Iterator[Any]:
         """In order. Segments that are wanted whole are checked byte by byte."""
-        items = chain.from_iterable(map(self._items, self._way))
-        head = next((item for item in items if isinstance(item, Head)), None)
-        while head is not None:
-            transaction = _Transaction(head, items)
-            yield transaction
-            head = transaction.next()
+        found = in_order(chain.from_iterable(map(self._items, self._way)))
+        return (each for each in found if not isinstance(each, Packed))
 
     def _items(self, part: Part) -> Iterator[Item]:
         segment = self._archive.segment(part)
@@ -94,23 +90,45 @@ class _Source:
         """See `BlobCopies`."""
         if record.blob is None:
             return None
-        name = blob_name(record.blob.digest)
-        file = tempfile.TemporaryFile(prefix="raftstorage-blob-")  # noqa: SIM115 - whoever reads it closes it
-        total = hashlib.sha256()
-        for data in self._archive.store.stream(name):
-            total.update(data)
-            file.write(data)
-            self.blob_bytes += len(data)
-        if total.digest() != record.blob.digest:
-            file.close()
-            raise BackupError(f"{self._archive.store.name}/{name} is damaged: its bytes are others")
-        file.seek(0)
+        file = blob_file(self._archive, record.blob)
+        self.blob_bytes += record.blob.size
         return file
 
 
-class _Transaction(TransactionRecord):
+def blob_file(archive: Archive, blob: BlobOf) -> IO[bytes]:
+    """A temporary file with the blob's bytes."""
+    name = blob_name(blob.digest)
+    file = tempfile.TemporaryFile(prefix="raftstorage-blob-")  # noqa: SIM115 - whoever reads it closes it
+    total = hashlib.sha256()
+    for data in archive.store.stream(name):
+        total.update(data)
+        file.write(data)
+    if total.digest() != blob.digest:
+        file.close()
+        raise BackupError(f"{archive.store.name}/{name} is damaged: its bytes are others")
+    file.seek(0)
+    return file
+
+
+def in_order(items: Iterator[Item]) -> Iterator[StreamedTransaction | Packed]:
+    """The transactions and packs that `items` make."""
+    before = StreamedTransaction(Head(b""), items)  # it has the packs before the first one
+    while True:
+        head = before.next()
+        yield from before.packs
+        if head is None:
+            return
+        before = StreamedTransaction(head, items)
+        yield before
+
+
+class StreamedTransaction(TransactionRecord):
+    """Its records are taken from `items`, and can be read only before the next transaction."""
+
     def __init__(self, head: Head, items: Iterator[Item]) -> None:
         super().__init__(head.tid, head.status, head.user, head.description, head.extension)
+        #: Those behind it, once it is read.
+        self.packs: list[Packed] = []
         self._items = items
         self._next: Head | None = None
         self._over = False
@@ -123,6 +141,8 @@ class _Transaction(TransactionRecord):
             elif type(item) is Head:
                 self._next = item
                 break
+            elif type(item) is Packed:
+                self.packs.append(item)
         self._over = True
 
     def next(self) -> Head | None:

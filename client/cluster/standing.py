@@ -14,10 +14,10 @@ class StandingRefused(ClusterError):
     """The cluster does not follow, or not this site. The message says why."""
 
 
-def stand(cluster: Cluster, news: pb.Stand | None = None) -> pb.Standing:
+def stand(cluster: Cluster, news: pb.Stand | None = None, level: int = SITES_LEVEL) -> pb.Standing:
     """Tells the cluster; what it answers is in its log. None: only asks. StandingRefused; the cluster layer's
     errors."""
-    if not cluster.reaches(SITES_LEVEL):
+    if not cluster.reaches(level):
         raise StandingRefused(
             "a node is too old for clusters that follow others, or stop for them: bring its software up to date"
         )

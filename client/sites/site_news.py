@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -13,12 +12,12 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import after
 
 from ..cluster import Cluster
-from ..cluster.blob_files import download
 from ..storage.iteration import CommittedTransaction
 from ..storage.reader_at import transaction_pages
+from ..zodb import TransactionRecord
 
 #: A transaction, a pack, or the tid that a pack went to which had not waited: what follows is whole from there on.
-News: TypeAlias = "CommittedTransaction | pb.PackEvent | bytes"
+News: TypeAlias = "TransactionRecord | pb.PackEvent | bytes"
 
 
 def news(site: Cluster, last: bytes, packs: int, point: bytes) -> Iterator[News]:
@@ -53,34 +52,21 @@ def news(site: Cluster, last: bytes, packs: int, point: bytes) -> Iterator[News]
 
 class Run:
     """Transactions in a row, as `restore_all` takes a storage: until `until`, by the monotonic clock, or up to
-    what is none, which `stopped_at` has then."""
+    what is none, which `stopped_at` has then. `blob_of`: see `BlobCopies`."""
 
-    def __init__(self, site: Cluster, found: Iterator[News], until: float) -> None:
-        self._site = site
+    def __init__(self, found: Iterator[News], blob_of: Callable[[Any], Any], until: float) -> None:
+        self.blob_of = blob_of
         self._found = found
         self._until = until
         self.last = b""
         self.stopped_at: pb.PackEvent | bytes | None = None
         self.over = False
 
-    def iterator(self) -> Iterator[CommittedTransaction]:
+    def iterator(self) -> Iterator[TransactionRecord]:
         while time.monotonic() < self._until:
             each = next(self._found, None)
-            if not isinstance(each, CommittedTransaction):
+            if not isinstance(each, TransactionRecord):
                 self.stopped_at, self.over = each, each is None
                 return
             self.last = each.tid
             yield each
-
-    def blob_of(self, record: Any) -> Any:
-        """See `BlobCopies`."""
-        if record.blob is None:
-            return None
-        file = tempfile.TemporaryFile()  # noqa: SIM115 - its reader closes it
-        try:
-            download(self._site, record.oid, record.tid, record.tid, file.fileno())
-            file.seek(0)
-        except BaseException:
-            file.close()
-            raise
-        return file

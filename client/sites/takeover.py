@@ -37,6 +37,13 @@ def new_takeover() -> bytes:
     return os.urandom(16)
 
 
-def open_alone(here: Cluster, takeover: bytes = b"") -> None:
-    """Opens `here` for writing, whatever the other site does. StandingRefused: no moment here is whole."""
-    stand(here, pb.Stand(open=pb.Open(takeover=takeover)))
+def open_alone(here: Cluster, takeover: bytes = b"", site: str = "") -> pb.Standing:
+    """Opens `here` for writing, whatever the other site does. `site`: its addresses, to be told later, in place of
+    what is followed. StandingRefused: no moment here is whole."""
+    standing = stand(here)
+    if standing.following and site not in ("", standing.site):
+        known = standing.lineage
+        follow = pb.Follow(following=standing.following, site=site, history=standing.history)
+        follow.origin, follow.promoted, follow.with_ids = known.origin, known.other, known.with_ids
+        stand(here, pb.Stand(follow=follow))
+    return stand(here, pb.Stand(open=pb.Open(takeover=takeover)))

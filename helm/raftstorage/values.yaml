@@ -154,8 +154,14 @@ networkPolicy:
 
 # Another cluster that this one follows: it gets all that is committed there, and can only be read until it is promoted.
 follow:
-  site: ""                       # some nodes, HOST:PORT,...; their names and addresses have to lead there from here
-  tlsSecretName: ""              # a writer's certificate for them, with ca.crt; empty: as for this cluster
+  # Some nodes, HOST:PORT,..., whose names and addresses lead there from here. Or its backup: s3://BUCKET/FOLDER, gs://, az://.
+  site: ""
+  tlsSecretName: ""              # a writer's certificate for the nodes, with ca.crt; empty: as for this cluster
+  # Who may read that backup, as for `backup` below.
+  secretName: ""
+  serviceAccount:
+    annotations: {}
+  env: {}
 
 # Backups of the database, out of which each of its moments can be restored.
 backup:

@@ -27,6 +27,7 @@ from raftstorage.node.engine.layout import (
 from raftstorage.node.engine.leftovers import Leftovers
 from raftstorage.proto import SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.words.names import is_backup
 
 Serials = Mapping[bytes, bytes | None]
 #: No serial.
@@ -194,6 +195,10 @@ class Commits(Leftovers):
         if not standing.following:
             late = self._all_know(SITES_LEVEL)  # else older members commit it
             return "the cluster does not follow another one any more" if late else ""
+        if is_backup(standing.site):
+            return (
+                f"this cluster follows {standing.site}, and can only be read: write to the one that is backed up"
+            )
         return f"this cluster follows another one, and can only be read: write to {standing.site}"
 
     def _fragment(self, index: int, fragment: pb.FragmentCommand, changes: list[Change]) -> Applied:

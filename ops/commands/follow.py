@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
+from raftstorage.ops.both_sites import Clusters, named
 from raftstorage.ops.connecting import check_addresses
 from raftstorage.ops.console import echo, guard
 from raftstorage.ops.parameters import ClusterWait
 from raftstorage.ops.status import DEFAULT_ADDRESSES
-from raftstorage.proto.net.tls import client_access
-
-if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
 
 #: A program beside a node waits for both clusters as long as the node runs.
 YEAR = 365 * 86_400.0
@@ -24,7 +20,10 @@ YEAR = 365 * 86_400.0
 @guard
 def follow(
     site: Annotated[
-        str, typer.Argument(metavar="SITE", help="Nodes of the cluster that is written to, host:port,...")
+        str,
+        typer.Argument(
+            metavar="SITE", help="Nodes of the cluster that is written to, host:port,..., or backup:PLACE."
+        ),
     ],
     to: Annotated[
         str, typer.Option(help="Nodes of the cluster that follows it: an empty one, or one that has followed it.")
@@ -42,23 +41,14 @@ def follow(
     `serve --follow` runs it beside a node. It goes on until it is ended, and waits for clusters that do not
     answer. Run again, or elsewhere, it goes on where the cluster is. Several at once do no harm.
     """
-    from raftstorage.client.cluster import Cluster
     from raftstorage.client.sites.follower import Follower
 
-    for addresses in (site, to):
-        check_addresses(addresses)
+    site = named(site)
+    check_addresses(to)
     parent = os.getppid()
-    with ExitStack() as close:
-
-        def opened(addresses: str, tls: Path | None = None) -> Cluster:
-            access = client_access(tls)
-            cluster = Cluster(addresses, name="raftstorage follow", wait_timeout=wait_timeout, access=access)
-            close.callback(cluster.close)
-            cluster.open(patience=YEAR if beside else wait_timeout)
-            return cluster
-
-        here = opened(to)
-        follower = Follower(opened(site, site_tls), here, site, beside)
+    with Clusters("raftstorage follow", wait_timeout, YEAR if beside else wait_timeout) as clusters:
+        here = clusters.opened(to)
+        follower = Follower(clusters.source(site, site_tls), here, site, beside)
         if not beside:
             follower.begin()
             echo(f"follows {site}")

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from raftstorage.ops.both_sites import Clusters, named
 from raftstorage.ops.command_error import CommandError
 from raftstorage.ops.connecting import check_addresses
 from raftstorage.ops.console import echo, guard
 from raftstorage.ops.parameters import duration
 from raftstorage.ops.status import DEFAULT_ADDRESSES
-from raftstorage.proto.net.tls import client_access
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.words.names import tid_at, time_of
+from raftstorage.proto.words.names import is_backup, tid_at, time_of
 
 if TYPE_CHECKING:
     from raftstorage.client.cluster import Cluster
     from raftstorage.proto.storage_pb2 import Standing
 
+#: Connects to the other site. ClusterError.
+Reach = Callable[[], "Cluster"]
 #: Exit status when the other site did not answer, and nothing was changed.
 EXIT_NO_ANSWER = 3
 
@@ -35,73 +38,143 @@ def promote(
     site_tls: Annotated[
         Path | None, typer.Option(help="A writer's TLS directory for the other site. Default: as for this one.")
     ] = None,
+    site: Annotated[
+        str, typer.Option(help="Nodes of the other site, host:port,... Default: those that are followed.")
+    ] = "",
+    gone: Annotated[
+        bool, typer.Option("--gone", help="The other site will never run again: it need not be told.")
+    ] = False,
     wait_timeout: Annotated[float, duration("How long to wait for an answer.", least=0.1)] = 10.0,
 ) -> None:
     """Make a cluster that follows another one the one that is written to.
 
-    The other one stops first, so that nothing is lost. Exit status: 0 done, 1 refused, 3 the other one does not
-    answer, and nothing was changed here.
+    The other one stops first, so that nothing is lost. Where it did not answer, run this again to tell it. Exit
+    status: 0 done, 1 refused, 3 the other one does not answer, and this one takes no more writes than before.
     """
     from raftstorage.client import ClusterError
-    from raftstorage.client.cluster import Cluster
     from raftstorage.client.cluster.standing import stand
-    from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
 
     check_addresses(addresses)
-    with ExitStack() as close:
-
-        def opened(where: str, tls: Path | None = None) -> Cluster:
-            access = client_access(tls)
-            cluster = Cluster(where, name="raftstorage promote", wait_timeout=wait_timeout, access=access)
-            close.callback(cluster.close)
-            cluster.open(patience=wait_timeout)
-            return cluster
-
+    site = site and named(site)
+    if is_backup(site):
+        raise CommandError("--site names the nodes of the other site, and not its backup", 2)
+    with Clusters("raftstorage promote", wait_timeout, wait_timeout) as clusters:
         try:
-            here = opened(addresses)
+            here = clusters.opened(addresses)
             standing = stand(here)
         except ClusterError as error:
             raise CommandError(str(error)) from None
-        site, takeover = standing.site, new_takeover()
-        if standing.stopped and not without_answer:
-            raise CommandError(
-                f"{site} has taken over from this cluster. To change back, have this one follow it (raftstorage "
-                f"follow {site} --to {addresses}), and promote it then. To have both take writes, each what the "
-                "other does not get: --without-answer"
-            )
-        if not standing.following and not standing.stopped:
+        site = site or standing.site
+        other = partial(_reach, clusters, site, site_tls)
+        if standing.stopped:
+            _open_again(here, standing.site, addresses, sure=without_answer)
+        elif standing.following:
+            if is_backup(standing.site):
+                _bring_rest(clusters, here, standing.site)
+            _take_over(here, other, site, without_answer=without_answer, gone=gone)
+        elif standing.site:
+            _tell(here, other, site, standing, gone=gone)
+        else:
             raise CommandError("this cluster takes writes already")
-        try:
-            if standing.stopped:
-                open_alone(here)
-                echo(f"this cluster takes writes again. So may {site}: what one of them gets the other does not")
-                return
-            last = take_over(opened(site, site_tls), here, site, takeover)
-            echo(
-                f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped"
-            )
-        except NotAllHere as error:
-            raise CommandError(
-                f"{site} has stopped, and not all that it has is here yet ({error}). Run this again. To have that "
-                f"site take writes again: raftstorage promote --addresses {site} --without-answer"
-            ) from None
-        except ClusterError as error:
-            last = here.read_point()
-            if not without_answer:
-                raise CommandError(_unknown(site, last, stand(here), error), EXIT_NO_ANSWER) from None
-            open_alone(here, takeover)
-            echo(
-                f"this cluster takes writes, with what {site} had up to {_named(last)}. That one may still take "
-                "writes, until raftstorage follow, which serve --follow runs, has told it"
-            )
+
+
+def _reach(clusters: Clusters, site: str, tls: Path | None) -> Cluster:
+    from raftstorage.client import ClusterError
+
+    if is_backup(site):
+        raise ClusterError("only its backup is known here: name its nodes by --site")
+    return clusters.opened(site, tls)
+
+
+def _open_again(here: Cluster, site: str, addresses: str, *, sure: bool) -> None:
+    from raftstorage.client.sites.takeover import open_alone
+
+    if not sure:
+        raise CommandError(
+            f"{site} has taken over from this cluster. To change back, have this one follow it (raftstorage "
+            f"follow {site} --to {addresses}), and promote it then. To have both take writes, each what the "
+            "other does not get: --without-answer"
+        )
+    open_alone(here)
+    echo(f"this cluster takes writes again. So may {site}: what one of them gets the other does not")
+
+
+def _bring_rest(clusters: Clusters, here: Cluster, backup: str) -> None:
+    from raftstorage.client.sites.follower import EXPECTED, Follower
+
+    try:
+        follower = Follower(clusters.source(backup), here, backup)
+        follower.begin()
+        follower.bring(everything=True)
+    except EXPECTED as error:
+        echo(f"the backup may have more than is here: {error}", err=True)
+
+
+def _take_over(here: Cluster, other: Reach, site: str, *, without_answer: bool, gone: bool) -> None:
+    from raftstorage.client import ClusterError
+    from raftstorage.client.cluster.standing import stand
+    from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
+
+    takeover = new_takeover()
+    try:
+        last = take_over(other(), here, site, takeover)
+    except NotAllHere as error:
+        raise CommandError(
+            f"{site} has stopped, and not all that it has is here yet ({error}). Run this again. To have that "
+            f"site take writes again: raftstorage promote --addresses {site} --without-answer"
+        ) from None
+    except ClusterError as error:
+        if not without_answer:
+            raise CommandError(_unknown(site, here.read_point(), stand(here), error), EXIT_NO_ANSWER) from None
+        standing = open_alone(here, takeover, site)
+        echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
+        if gone:
+            _tell(here, other, site, standing, gone=True)
+        else:
+            echo(f"That one may still take writes. {_how_told(site)}")
+    else:
+        echo(f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped")
+
+
+def _tell(here: Cluster, other: Reach, site: str, standing: Standing, *, gone: bool) -> None:
+    """The cluster has taken over from a site that does not know of it."""
+    from raftstorage.client import ClusterError
+    from raftstorage.client.cluster.standing import stand
+    from raftstorage.client.sites.follower import tell_left
+    from raftstorage.proto.storage_pb2 import Stand
+
+    if gone:
+        stand(here, Stand(told=standing.takeover))
+        echo(f"{_called(site)} is not told: see to it that it never runs again")
+        return
+    try:
+        tell_left(other(), here, standing)
+    except ClusterError as error:
+        raise CommandError(
+            f"this cluster takes writes, and {_called(site)} may, too ({error}). {_how_told(site)}", EXIT_NO_ANSWER
+        ) from None
+    echo(f"{site} has stopped")
+
+
+def _how_told(site: str) -> str:
+    how = (
+        "Run this again with --site to tell it"
+        if is_backup(site)
+        else "raftstorage follow, which serve --follow runs, tells it when it answers; so does this command"
+    )
+    return f"{how}. If it will never run again: raftstorage promote --gone"
+
+
+def _called(site: str) -> str:
+    return f"the site of {site}" if is_backup(site) else site
 
 
 def _unknown(site: str, last: bytes, standing: Standing, error: Exception) -> str:
     had = f", and had all at {time_of(tid_at(standing.complete // 1000))}" if standing.complete else ""
     return (
-        f"{site} has not stopped, as far as is known ({error}). This cluster has what was committed there up to "
-        f"{_named(last)}{had}. Whether there is more cannot be known, and that site may still take writes. To "
-        "take over all the same: --without-answer"
+        f"{_called(site)} has not stopped, as far as is known ({error}). This cluster has what was committed "
+        f"there up to {_named(last)}{had}. Whether there is more cannot be known, and that site may still take "
+        "writes. To take over all the same: --without-answer"
     )
 
 

@@ -10,6 +10,7 @@ from itertools import permutations
 
 from .. import admin_pb2 as pb
 from ..tids import after, seconds_of
+from ..words.names import is_backup
 from .client_names import SHORT_ID, called, object_called
 from .statuses import NodeStatus, clusters, has_quorum, histories, leader_of
 
@@ -31,6 +32,8 @@ CERTIFICATE_SECONDS, CERTIFICATE_SHARE = 14 * 86_400.0, 0.2
 COPY_SECONDS = 1.5 * 86_400
 #: A cluster that is so far behind the one that it follows does not keep up.
 SITE_SECONDS = 60.0
+#: The same where it follows a backup, which tells of an idle database once a minute.
+BACKED_UP_SECONDS = 120.0
 #: For a command that nodes do not let in.
 TLS_ADVICE = "name a directory with a certificate that nodes take, by --tls"
 #: Part of why a node is not trusted here (`refusing`) -> what to do.
@@ -372,21 +375,23 @@ def _site(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     if found.untold:
         yield Finding(
             f"{found.site} may take writes, too: this cluster has taken over from it, and could not tell it yet",
-            "have applications write here alone, and let raftstorage follow run on: it tells that site",
+            "have applications write here alone. raftstorage follow tells that site when it answers, and so does "
+            "raftstorage promote; if it will never run again: raftstorage promote --gone",
             grave=True,
         )
     elif found.stopped:
         if reply.last_tid > found.common:
             yield Finding(
                 f"what was committed here after {found.common.hex()} is not at {found.site}, which has taken over",
-                f"see it by raftstorage log --since {after(found.common).hex()}, and commit there what is missed",
+                f"see it by raftstorage log --since {after(found.common).hex()}, keep it by raftstorage export "
+                "FILE with the same option, and commit there what is missed",
             )
     elif found.whole_from:
         yield Finding(
             f"nothing can be read here: a pack has removed from {found.site} what was not here yet",
             "wait until what came since is here, and see why nothing was brought for so long",
         )
-    elif reply.clock - found.complete > SITE_SECONDS:
+    elif reply.clock - found.complete > (BACKED_UP_SECONDS if is_backup(found.site) else SITE_SECONDS):
         since = f"for {reply.clock - found.complete:.0f} s" if found.complete else "yet"
         yield Finding(
             f"this cluster has not had all that {found.site} has {since}",

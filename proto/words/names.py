@@ -127,3 +127,12 @@ def time_of(tid: bytes) -> str:
         return "?"
     second, fraction = divmod(parts, 10**digits)
     return f"{moment:%Y-%m-%dT%H:%M}:{second:02d}.{fraction:0{digits}d}Z"
+
+
+#: How the name of a backup begins, where a cluster's addresses may stand.
+BACKUP = "backup:"
+
+
+def is_backup(site: str) -> bool:
+    """Whether a backup is named by its URL or its whole path. A host may be called "backup", too."""
+    return site.startswith(BACKUP) and "/" in site

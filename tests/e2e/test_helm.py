@@ -69,6 +69,7 @@ MATRIX: dict[str, list[str]] = {
         "ports.health=8001",
     ],
     "following": ["tls.secretName=nodes", "follow.site=there:7441"],
+    "following a backup": ["follow.site=s3://bucket/site", "follow.secretName=keys"],
     "bundled": ["tls.secretName=nodes", "tls.authoritiesConfigMapName=both"],
     "placed": [
         "nodeSelector.disk=ssd",
@@ -686,3 +687,14 @@ def test_a_release_follows_another_cluster(helm: str) -> None:
     chosen = [of for of, pod in pods_of(manifests).items() if wanted <= pod["metadata"]["labels"].items()]
     assert chosen == [("Deployment", "demo-raftstorage-follower")]
     assert not any(kind == "Deployment" for kind, _ in parse(template(helm, [])))
+
+
+def test_a_release_follows_a_backup(helm: str) -> None:
+    sets = ["follow.site=s3://bucket/site", "follow.secretName=keys", "follow.env.AWS_REGION=north"]
+    manifests = parse(template(helm, [*sets, "follow.serviceAccount.annotations.role=reads"]))
+    pod = manifests["Deployment", "demo-raftstorage-follower"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert container["args"][0] == "s3://bucket/site"
+    assert container["envFrom"] == [{"secretRef": {"name": "keys"}}]
+    assert {"name": "AWS_REGION", "value": "north"} in container["env"]
+    assert manifests["ServiceAccount", pod["serviceAccountName"]]["metadata"]["annotations"] == {"role": "reads"}

@@ -7,7 +7,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -18,7 +18,8 @@ from raftstorage.client import open as open_database
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.ports import free_ports
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SUBSCRIPTIONS_LEVEL
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import Z64, after
+from ZODB.FileStorage import FileStorage
 from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, UndoError
 
 from tests.e2e.nodes import admin_status
@@ -230,35 +231,25 @@ def test_what_a_site_takes_that_follows_another_one(
 
 
 class Traveller(Working):
-    """Counts up at one site until that can only be read, then at the other one."""
+    """Counts up in a database that names both sites. No commit may fail."""
 
     def __init__(self, sites: list[str]) -> None:
         self.acknowledged = 0
         self.longest = 0.0
-        self.moved = 0
         self._sites = sites
         super().__init__()
 
     def _work(self) -> None:
-        databases = [open_database(self._sites[0], wait_timeout=60)]
-        at, last = 0, time.monotonic()
-        while not self._enough.wait(0.002):
-            try:
-                with databases[at].transaction() as connection:
+        with open_database(self._sites[0], other_site=self._sites[1], wait_timeout=60) as db:
+            last = time.monotonic()
+            while not self._enough.wait(0.002):
+                with db.transaction() as connection:
                     root = connection.root()
                     root["number"] = number = root.get("number", 0) + 1
-            except ReadOnlyError:
-                at = 1 - at
-                self.moved += 1
-                if at == len(databases):
-                    databases.append(open_database(self._sites[at], wait_timeout=60))
-                continue
-            assert number == self.acknowledged + 1, "an acknowledged commit is lost, or done twice"
-            self.acknowledged = number
-            self.longest = max(self.longest, time.monotonic() - last)
-            last = time.monotonic()
-        for each in databases:
-            each.close()
+                assert number == self.acknowledged + 1, "an acknowledged commit is lost, or done twice"
+                self.acknowledged = number
+                self.longest = max(self.longest, time.monotonic() - last)
+                last = time.monotonic()
 
 
 def promote(cluster: LocalCluster, *more: str) -> Any:
@@ -283,7 +274,6 @@ def test_a_planned_change_of_site_and_back(
             status = old.status(old.leader(30)).followed
             assert status.stopped and set(status.site.split(",")) == set(new.addresses.split(","))
         assert promote(site).returncode == 1, "it takes writes already"
-    assert traveller.moved >= 2
     print(f"longest time between two commits: {traveller.longest:.2f} s")
     assert traveller.longest < 5
 
@@ -326,10 +316,52 @@ def test_a_site_that_does_not_answer(
         write(site, 4)
     shown = run_command("status", "--addresses", site.addresses, timeout=60).stdout
     assert f"what was committed here after {common.hex()} is not at" in shown
+    since, file = after(common).hex(), tmp_path / "only.fs"
+    assert f"--since {since}" in " ".join(shown.split())
+    assert run_command("export", str(file), "--from", site.addresses, "--since", since, timeout=60).returncode == 0
+    with closing(FileStorage(str(file), read_only=True)) as only:
+        assert [each.tid for each in only.iterator()] == [site.status(0).last_tid]
     late = promote(site)
     assert late.returncode == 1 and "has taken over" in late.stderr
     assert promote(site, "--without-answer").returncode == 0
     write(site, 5)
+
+
+def test_a_site_that_is_followed_by_its_backup(
+    start_cluster: Callable[..., LocalCluster], tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    """`promote` brings the rest of it, and is told where the site is."""
+    site, here, place = start_cluster(nodes=1), start_cluster(nodes=1), str(tmp_path / "backup")
+    backup = Forked(
+        COMMAND, ["backup", place, "--from", site.addresses, "--follow", "--every=0.2"], tmp_path / "e"
+    )
+    wait_for(lambda: list(Path(place).glob("BACKUP-*")), "the backup's begin")
+    program = Forked(COMMAND, ["follow", f"backup:{place}", "--to", here.addresses], tmp_path / "errors")
+    try:
+        read_until(program.stdout, "follows")
+        with Editor(site.addresses, tmp_path / "blobs") as editor:
+            wait_for(lambda: editor.commits > 30, "some commits")
+            with open_database(site.addresses) as db:
+                db.pack()
+            before = editor.commits
+            wait_for(lambda: editor.commits > before + 30, "more commits")
+        wait_until_equal(site, here, wait_for)
+    finally:
+        for each in (program, backup):
+            each.kill()
+            each.wait()
+    assert f"follows backup:{place}" in run_command("status", "--addresses", here.addresses, timeout=60).stdout
+    with open_database(site.addresses) as db, db.transaction() as connection:
+        connection.root()["late"] = 1
+    assert run_command("backup", place, "--from", site.addresses, timeout=60).returncode == 0
+    refused = promote(here)
+    assert refused.returncode == 3 and "--site" in refused.stderr
+    assert promote(here, "--without-answer").returncode == 0
+    assert records(site, tmp_path / "there") == records(here, tmp_path / "here")
+    assert promote(here).returncode == 3 and here.status(0).followed.untold
+    assert promote(here, "--site", start_cluster(nodes=1).addresses).returncode == 3, "another database"
+    assert promote(here, "--site", site.addresses).returncode == 0
+    assert site.status(0).followed.stopped and not here.status(0).HasField("followed")
 
 
 def test_the_program_beside_the_node_that_leads_does_the_work(

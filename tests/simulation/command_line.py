@@ -50,9 +50,7 @@ def run_seeds(
                 if outcome.failure:
                     print(f"seed {seed}: {outcome.failure}", flush=True)
         failed, seconds = sum(bool(each.failure) for each in outcomes), time.monotonic() - began
-        print(
-            f"{seeds} seeds from {start} in {seconds:.0f} s: {failed} failed; {totals(outcomes)}"
-        )
+        print(f"{seeds} seeds from {start} in {seconds:.0f} s: {failed} failed; {totals(outcomes)}")
         raise typer.Exit(bool(failed))
 
     main.__doc__ = about

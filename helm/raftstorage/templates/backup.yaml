@@ -4,18 +4,7 @@
 {{- $from := printf "--from=%s" (include "raftstorage.addresses" .) }}
 {{- $args := list $backup.to $from }}
 {{- with $backup.keep }}{{ $args = append $args (printf "--keep=%s" .) }}{{ end }}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}-backup
-  namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "raftstorage.labels" . | nindent 4 }}
-  {{- with dig "serviceAccount" "annotations" dict $backup }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-automountServiceAccountToken: false
+{{ include "raftstorage.storeAccount" (dict "root" . "name" "backup" "values" $backup) }}
 ---
 {{- if $backup.follow }}
 {{- /* Another name label than the nodes': no selector of theirs may choose this pod. */}}
@@ -110,12 +99,7 @@ spec:
 {{- /* For what it has begun to write. */}}
 {{- $_ := set $pod "terminationGracePeriodSeconds" 30 }}
 {{- $_ := set $container "resources" ($backup.resources | default $resources) }}
-{{- with $backup.secretName }}
-{{- $_ := set $container "envFrom" (list (dict "secretRef" (dict "name" .))) }}
-{{- end }}
-{{- range $name, $value := $backup.env }}
-{{- $_ := set $container "env" (append $container.env (dict "name" $name "value" $value)) }}
-{{- end }}
+{{- include "raftstorage.storeAccess" (dict "container" $container "values" $backup) }}
 {{- if .tries }}
 {{- $tmp := include "raftstorage.trialVolume" .root | fromYaml }}
 {{- $_ := set $pod "volumes" (prepend (rest $pod.volumes) (merge (dict "name" "tmp") $tmp)) }}
@@ -126,6 +110,33 @@ spec:
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
 {{- end }}
 {{- toYaml $pod }}
+{{- end }}
+
+{{- /* The identity of pods `name` at an object store. `values`: those of `backup` or of `follow`. */}}
+{{- define "raftstorage.storeAccount" -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "raftstorage.fullname" .root }}-{{ .name }}
+  namespace: {{ .root.Release.Namespace | quote }}
+  labels:
+    {{- include "raftstorage.labels" .root | nindent 4 }}
+  {{- with dig "serviceAccount" "annotations" dict .values }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
+{{- end }}
+
+{{- /* Gives `container` the variables that `values` have for an object store. */}}
+{{- define "raftstorage.storeAccess" }}
+{{- $container := .container }}
+{{- with .values.secretName }}
+{{- $_ := set $container "envFrom" (list (dict "secretRef" (dict "name" .))) }}
+{{- end }}
+{{- range $name, $value := .values.env }}
+{{- $_ := set $container "env" (append $container.env (dict "name" $name "value" $value)) }}
+{{- end }}
 {{- end }}
 
 {{- define "raftstorage.trialVolume" }}

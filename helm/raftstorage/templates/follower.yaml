@@ -5,7 +5,7 @@
 {{- $own := dict "app.kubernetes.io/name" (printf "%s-follower" (include "raftstorage.name" .)) }}
 {{- $args := list $follow.site (printf "--to=%s" (include "raftstorage.addresses" .)) }}
 {{- if $follow.tlsSecretName }}{{ $args = append $args "--site-tls=/site-tls" }}{{ end }}
-{{- $task := dict "root" . "name" "follower" "command" (list "raftstorage" "follow") "args" $args }}
+{{- $task := dict "root" . "name" "follower" "command" (list "raftstorage" "follow") "args" $args "memory" "1Gi" }}
 {{- $pod := include "raftstorage.task" $task | fromYaml }}
 {{- $container := first $pod.containers }}
 {{- $_ := set $pod "restartPolicy" "Always" }}
@@ -13,6 +13,12 @@
 {{- $_ := set $pod "volumes" (append $pod.volumes (dict "name" "site-tls" "secret" (dict "secretName" .))) }}
 {{- $mount := dict "name" "site-tls" "mountPath" "/site-tls" "readOnly" true }}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
+{{- end }}
+{{- if contains "://" $follow.site }}
+{{- $_ := set $pod "serviceAccountName" (printf "%s-follower" $name) }}
+{{- include "raftstorage.storeAccess" (dict "container" $container "values" $follow) }}
+{{ include "raftstorage.storeAccount" (dict "root" . "name" "follower" "values" $follow) }}
+---
 {{- end }}
 # Has this cluster follow another one, and tells that one when this has taken over.
 apiVersion: apps/v1

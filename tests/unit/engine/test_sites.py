@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 from raftstorage.node.engine.api import Applied
+from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.memory import MemoryEngine
 from raftstorage.node.engine.rocks import RocksEngine
 from raftstorage.node.engine.state import Engine
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
-from raftstorage.proto import SITES_LEVEL
+from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.engine.commands import change, everything, feed, in_fragments, p64
@@ -193,3 +194,64 @@ def test_a_site_that_has_stopped_follows_if_it_has_nothing_of_its_own() -> None:
     write(other, 6)
     stop(other, common=p64(5))
     assert "transactions after 0000000000000005 that new:1 does not have" in follow(other).refused
+
+
+def at_lineage_level() -> Engine:
+    engine = MemoryEngine()
+    members = replace(Membership.initial({1: "a:1"}), level=LINEAGE_LEVEL).encode()
+    engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, members))
+    return engine
+
+
+def test_older_members_keep_no_lineage() -> None:
+    """They apply the same entries, and have to come to the same state."""
+    engine = MemoryEngine()
+    engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, LEVEL))
+    stand(engine, follow=pb.Follow(following=FOLLOWING, site="there:1", origin="h", with_ids=True))
+    feed(engine, brought(8, 1))
+    assert stand(engine, pack=pb.PackEvent(after=p64(8), tid=p64(8), last=True)).refused == ""
+    stand(engine, open=pb.Open(takeover=b"t" * 16, told=True, oids=500))
+    assert not engine.standing.HasField("lineage") and not engine.packed
+    assert feed(engine, pb.Command(allocate=pb.AllocateCommand(count=1)).SerializeToString())[0].first_oid == p64(
+        2
+    )
+
+
+def test_a_promotion_is_later_than_the_other_sites_whatever_the_clock_says() -> None:
+    engine = at_lineage_level()
+    stand(engine, follow=pb.Follow(following=FOLLOWING, site="there:1", promoted=1000))
+    for _ in range(2):  # its answer was lost
+        stand(engine, open=pb.Open(takeover=b"t" * 16))
+        assert (engine.standing.lineage.promoted, engine.standing.lineage.whole) == (1001, False)
+    stand(engine, stop=pb.Stop(takeover=b"u" * 16, site="there:1", promoted=2000))
+    stand(engine, open=pb.Open())
+    assert engine.standing.lineage.promoted == 2001
+
+
+def test_a_reader_without_ids_is_refused_once_another_has_promised_them() -> None:
+    engine = at_lineage_level()
+    follow(engine)
+    feed(engine, brought(8, 1))
+    stand(engine, follow=pb.Follow(following=b"g" * 16, site="there:1", with_ids=True))
+    without, with_id = feed(engine, brought(9, 1), brought(10, 1, following=b"g" * 16))
+    stand(engine, open=pb.Open(takeover=b"t" * 16))
+    assert without.closed and with_id.tid == p64(10)
+    assert engine.standing.lineage.without_ids == p64(8)
+
+
+def test_a_pack_without_a_number_takes_effect_only_at_its_place() -> None:
+    engine = at_lineage_level()
+    follow(engine)
+    feed(engine, brought(8, 1), brought(9, 1))
+    for after, packed in ((8, b""), (9, p64(8))):
+        stand(engine, pack=pb.PackEvent(after=p64(after), tid=p64(8), last=True))
+        assert engine.packed == packed
+
+
+def test_the_ids_of_transactions_that_are_not_long_ago() -> None:
+    engine = Engine(MemoryStore(), retention=8)
+    assert engine.transaction_ids(p64(0), p64(99)) == {}
+    for tid in range(10, 70, 10):
+        feed(engine, *in_fragments(p64(tid) * 2, tid, change(tid)), b"")
+    for first, last, found in ((0, 99, (30, 40, 50, 60)), (40, 50, (40, 50)), (41, 49, ()), (61, 99, ())):
+        assert engine.transaction_ids(p64(first), p64(last)) == {p64(tid): p64(tid) * 2 for tid in found}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -118,3 +119,16 @@ def test_an_old_site_with_transactions_of_its_own_says_so(sites: Sites, storages
     tell_left(site, here, stand(here))
     with pytest.raises(StandingRefused, match="has transactions after"):
         Follower(here, site, "here:1").begin()
+
+
+def test_a_new_cluster_that_follows_in_the_old_sites_place_is_not_stopped(sites: Sites, tmp_path: Path) -> None:
+    site, here = sites
+    Follower(site, here, "there:1").begin()
+    open_alone(here, new_takeover())
+    with closing(Cluster(f"embedded:{tmp_path / 'new'}", name="new")) as new:
+        new.open(patience=10.0)
+        with pytest.raises(StandingRefused, match="another database"):
+            tell_left(new, here, stand(here))
+        Follower(here, new, "here:1").begin()
+        tell_left(new, here, stand(here))
+        assert stand(new).following and not stand(here).site

@@ -1,0 +1,137 @@
+"""Where a cluster that follows gets the site's transactions and packs from: its nodes here, or its backup."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import IO, Any
+
+from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+
+from ..cluster import Cluster
+from ..cluster.blob_files import download
+from ..cluster.standing import StandingRefused
+from ..cluster.subscriptions import subscribe, tried
+from ..storage.reader_at import transaction_pages
+from .site_news import News, news
+
+#: How often the site hears that the copy can be opened: it is open.
+TRIED_SECONDS = 86_400.0
+#: Transactions that are counted at most, when they are not here yet.
+MOST_BEHIND = 1_000_000
+
+
+class Source(ABC):
+    """`last`, in all methods: the newest transaction of the cluster that follows."""
+
+    #: Called by any thread when there is something new, if the source hears of that by itself.
+    heard: Callable[[], object] = staticmethod(lambda: None)
+    #: Else it is to be asked so often; None: it hears.
+    look_seconds: float | None = None
+    #: The feature level that the cluster which follows needs.
+    level = SITES_LEVEL
+
+    @abstractmethod
+    def described(self, standing: pb.Standing) -> pb.Follow:
+        """The site, without its addresses and a name for following it."""
+
+    @abstractmethod
+    def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
+        """StandingRefused: a cluster that stands so is no moment of this site's past."""
+
+    @abstractmethod
+    def point(self, *, asks: bool) -> tuple[bytes, float]:
+        """The newest transaction, and the time up to which there was no later one; 0.0: that is not known. `asks`:
+        what the source has heard of will not do."""
+
+    @abstractmethod
+    def news(self, last: bytes, packs: int, point: bytes) -> Iterator[News]:
+        """As `site_news.news`."""
+
+    @abstractmethod
+    def blob_of(self, record: Any) -> IO[bytes] | None:
+        """See `BlobCopies`."""
+
+    @abstractmethod
+    def behind(self, last: bytes) -> int:
+        """How many later transactions there are, as far as is known."""
+
+    @abstractmethod
+    def tell(self, name: str, last: bytes, *, is_whole: bool) -> None:
+        """The copy `name` has come so far. `is_whole`: it lacks nothing."""
+
+
+class LiveSite(Source):
+    """The nodes of the site. Its packs wait for what they are told."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._heard: deque[bytes] = deque(maxlen=MOST_BEHIND)  # by tid, what the copy lacks
+        self._tried = 0.0
+        self._era = 0  # of the feed, at the latest check
+        cluster.feed.sink = self._hear
+
+    def _hear(self, tid: bytes, oids: Sequence[bytes]) -> None:
+        self._heard.append(tid)
+        self.heard()
+
+    def described(self, standing: pb.Standing) -> pb.Follow:
+        with_ids, site = self.cluster.limits.level >= LINEAGE_LEVEL, self.cluster.site
+        history, promoted = self.cluster.history, site.lineage.promoted
+        return pb.Follow(history=history, origin=site.origin, promoted=promoted, with_ids=with_ids)
+
+    def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
+        site, era = self.cluster, self.cluster.feed.accepted_era
+        site.reaches(SUBSCRIPTIONS_LEVEL)  # a new cluster has no level yet
+        if standing.following and standing.history not in ("", site.history, *site.limits.leader.past):
+            raise StandingRefused(f"{where} is another database than the one that is followed here")
+        point = site.read_point()  # the node that answers has told how the site stands, too
+        if standing.stopped and not site.site.takes_writes:
+            # If each followed the other, neither could be promoted.
+            raise StandingRefused(f"this cluster has stopped, and {where} has not taken over yet")
+        if last != Z64:
+            page = next(transaction_pages(site, last, last, min(last, point), only_oids=True), None)
+            if page is None or (page.packed < last and all(each.tid != last for each in page.transactions)):
+                raise StandingRefused(
+                    f"{where} does not have transaction {last.hex()}, which is here: it was set back to an older "
+                    "copy. Follow it with an empty cluster, and keep this one until nobody misses what it has"
+                )
+        self._era = era
+
+    def point(self, *, asks: bool) -> tuple[bytes, float]:
+        now = time.time()
+        found = (self.cluster.read_point(), now) if asks else (self.cluster.feed.newest, 0.0)
+        if self.cluster.feed.accepted_era != self._era:
+            raise StandingRefused("the site was set back to a copy, and may lack what is here")
+        return found
+
+    def news(self, last: bytes, packs: int, point: bytes) -> Iterator[News]:
+        return news(self.cluster, last, packs, point)
+
+    def blob_of(self, record: Any) -> IO[bytes] | None:
+        if record.blob is None:
+            return None
+        file = tempfile.TemporaryFile()  # noqa: SIM115 - its reader closes it
+        try:
+            download(self.cluster, record.oid, record.tid, record.tid, file.fileno())
+            file.seek(0)
+        except BaseException:
+            file.close()
+            raise
+        return file
+
+    def behind(self, last: bytes) -> int:
+        while self._heard and self._heard[0] <= last:
+            self._heard.popleft()
+        return len(self._heard)
+
+    def tell(self, name: str, last: bytes, *, is_whole: bool) -> None:
+        subscribe(self.cluster, name, last)
+        if is_whole and time.time() - self._tried > TRIED_SECONDS:
+            tried(self.cluster, name, 0.0)
+            self._tried = time.time()
