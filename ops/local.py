@@ -248,6 +248,18 @@ class LocalCluster:
         self._process(i).popen.kill()
         self._reap(i, 10.0)
 
+    def burn(self) -> None:
+        """Kills all nodes at once, and removes their data. They start next as a new, empty cluster."""
+        running = [i for i in self.members if self.is_running(i)]
+        for i in running:
+            self._process(i).popen.kill()
+        for i in running:
+            self._reap(i, 10.0)
+        for i in self.members:
+            shutil.rmtree(self.node_directory(i), ignore_errors=True)
+        self._cluster_id = secrets.token_hex(16)
+        self._save()
+
     def wait_exit(self, i: int, timeout: float = 15.0) -> int:
         """Waits for node i to end by itself; its exit code. ClusterError when it does not."""
         try:

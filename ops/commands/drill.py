@@ -8,8 +8,9 @@ from typing import Annotated
 import typer
 from raftstorage.ops.command_error import CommandError, require_zodb
 from raftstorage.ops.console import guard, print_json
-from raftstorage.ops.drills.catalogue import DRILLS, Drill
+from raftstorage.ops.drills.catalogue import DRILLS, OF_SITES, Drill
 from raftstorage.ops.drills.outcome import Limits
+from raftstorage.ops.drills.site import Fault
 from raftstorage.ops.parameters import Json, duration, report_file
 from rich.console import Console
 
@@ -19,15 +20,17 @@ _HELP = """{does}
 
 {truth}
 
-Exit code 1 when a commit was lost or doubled, a read was stale, or a gap was longer than allowed.
+Exit code 1 when a commit was lost or doubled, a read was stale, or a gap was longer than allowed.{but}
 """
 
 
 def _add(drill: Drill) -> None:
     """Makes the command. Its annotations are values of `drill`, so this module has them evaluated."""
     flags = ("--kills",) if drill.name == "kill-leader" else ("--times",)
+    but = " What only the lost site had is told, and is no failure." if drill.fault is Fault.BURN else ""
+    text = _HELP.format(does=drill.does, truth=drill.truth, but=but)
 
-    @drill_app.command(drill.name, short_help=drill.does, help=_HELP.format(does=drill.does, truth=drill.truth))
+    @drill_app.command(drill.name, short_help=drill.does, help=text)
     @guard
     def command(
         times: Annotated[int, typer.Option(*flags, min=1, help="How many times.")] = drill.times,
@@ -90,7 +93,7 @@ def _ask(question: str) -> str:
     return answer.strip()
 
 
-for _drill in DRILLS:
+for _drill in (*DRILLS, *OF_SITES):
     _add(_drill)
 
 

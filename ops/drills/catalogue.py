@@ -51,6 +51,10 @@ def _zone(state: State, site: Site) -> Sequence[Sequence[str]]:
     return [[name for name in site.nodes() if zones[name] == zones[state.leader]]]
 
 
+def _site(state: State, site: Site) -> Sequence[Sequence[str]]:
+    return [[site.zones()[state.leader]]]
+
+
 _KILLED = "Real: SIGKILL, or the pod deleted without grace; it comes back when commits go on."
 
 DRILLS = (
@@ -121,5 +125,28 @@ DRILLS = (
         subject="a standby",
         victims=_standby,
         learner=True,
+    ),
+)
+
+#: These need a second site, whose clients name both.
+OF_SITES = (
+    Drill(
+        name="site-loss",
+        does="Burn a site down, and promote the one that follows it. Tells what was lost with it.",
+        truth="Real: SIGKILL, all directories removed, promote --without-answer; then a new cluster follows. "
+        "Nobody takes time to decide, and the line between the sites takes none.",
+        fault=Fault.BURN,
+        subject="the site",
+        victims=_site,
+        times=1,
+    ),
+    Drill(
+        name="site-change",
+        does="Promote the second site as planned, and change back.",
+        truth="Real: promote and follow. The line between the sites takes no time.",
+        fault=Fault.HAND_OVER,
+        subject="the site",
+        victims=_site,
+        times=2,
     ),
 )

@@ -10,7 +10,7 @@ from typing import Any
 
 from raftstorage.ops.command_error import CommandError
 from raftstorage.ops.drills.objects import PLACE, new_slots
-from raftstorage.ops.drills.writer import MARK
+from raftstorage.ops.drills.writer import MARK, storage_at
 
 _UID = re.compile(re.escape(MARK.encode()) + b"([0-9a-f]{32})")
 #: Others may change the database's root at the same time.
@@ -46,10 +46,9 @@ def clear(addresses: str, wait_timeout: float) -> None:
 
 def _change(addresses: str, wait_timeout: float, change: Callable[[Any], object]) -> bytes:
     import ZODB
-    from raftstorage.client import ClientStorage
     from ZODB.POSException import ConflictError
 
-    storage = ClientStorage(addresses, wait_timeout=wait_timeout, consistency="linearizable")
+    storage = storage_at(addresses, wait_timeout=wait_timeout, consistency="linearizable")
     with contextlib.closing(ZODB.DB(storage)) as db:
         for left in reversed(range(_ATTEMPTS)):
             try:
@@ -64,10 +63,8 @@ def _change(addresses: str, wait_timeout: float, change: Callable[[Any], object]
 
 def read_marks(addresses: str, wait_timeout: float, since: bytes | None = None) -> dict[str, list[str]]:
     """Unique id -> tids (hexadecimal) of all transactions that store it, from the database itself."""
-    from raftstorage.client import ClientStorage
-
     with contextlib.closing(
-        ClientStorage(addresses, read_only=True, wait_timeout=wait_timeout, consistency="linearizable")
+        storage_at(addresses, read_only=True, wait_timeout=wait_timeout, consistency="linearizable")
     ) as storage:
         storage.sync()
         return marks_in(storage.iterator(since))

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from raftstorage.ops.drills.outcome import Outcome
 from raftstorage.ops.drills.report import percentile
+from raftstorage.ops.drills.site import Fault
 from rich.console import Console
 from rich.table import Table
 
@@ -26,6 +27,9 @@ def figures(outcome: Outcome) -> Iterator[Figure]:
     yield Figure(f"{drill.subject.removeprefix('the ')} {drill.fault.value}", often)
     yield Figure("writers", str(commits.writers))
     yield Figure("commits acknowledged", f"{commits.acknowledged:,} in {commits.seconds:.1f} s")
+    if drill.fault is Fault.BURN:
+        last = f", of its last {outcome.burnt_seconds:.2f} s" if commits.burnt else ""
+        yield Figure("commits that only the lost site had", f"{len(commits.burnt):,}{last}")
     for name, uids in (
         ("commits lost", commits.lost),
         ("commits doubled", commits.doubled),

@@ -125,7 +125,7 @@ class AfflictedCluster(LocalCluster):
 class PlayedSite(LocalSite):
     """A LocalSite whose disks can also be slow or full, and whose network can be cut: see `drills.afflicted`."""
 
-    faults = frozenset(Fault)
+    faults = LocalSite.faults | {Fault.CUT_OFF, Fault.SLOW_DISK, Fault.FULL_DISK}
 
     def __init__(self, cluster: AfflictedCluster, *, learner: bool = False) -> None:
         super().__init__(cluster, learner=learner)

@@ -10,11 +10,14 @@ from raftstorage.ops.drills.catalogue import Drill
 from raftstorage.ops.drills.report import Ack, Gap, Read, Report, percentile
 from raftstorage.ops.drills.site import Fault
 
+#: A site that is burnt down is dead after so long, and the other one is not promoted yet.
+BURNING_SECONDS = 1.0
+
 
 @dataclass(frozen=True, slots=True)
 class Strike:
     """A fault that befell `names`. Times as those of `Ack`: `healed` is when its end began, at `whole` all nodes
-    had caught up. `leader`: then."""
+    had caught up. `leader`: then. `kept`: see `Site.inject`."""
 
     names: tuple[str, ...]
     fault: str
@@ -22,6 +25,12 @@ class Strike:
     healed: float
     whole: float
     leader: str
+    kept: bytes | None = None
+
+    def took(self, ack: Ack) -> bool:
+        """Whether that commit may be gone with a site: it is behind what was named as left, and was not made at
+        the new one."""
+        return self.kept is not None and ack.tid > self.kept.hex() and ack.begun < self.begun + BURNING_SECONDS
 
     @property
     def what(self) -> str:
@@ -62,6 +71,14 @@ class Outcome:
         return max((gap.client for gap in self.read_gaps), default=0.0)
 
     @property
+    def burnt_seconds(self) -> float:
+        """How long before the loss of a site the oldest commit was acknowledged that is gone with it, at most."""
+        burnt = self.commits.burnt
+        return max(
+            [0.0, *(each.begun - ack.acknowledged for each in self.strikes for ack in burnt if each.took(ack))]
+        )
+
+    @property
     def failures(self) -> tuple[str, ...]:
         """Why it did not hold; empty: it did."""
         return tuple(self._failures())
@@ -94,6 +111,9 @@ class Outcome:
         commits = self.commits.as_json()
         if self.drill.fault is not Fault.KILL:
             del commits["kills"]
+        if self.drill.fault is Fault.BURN:
+            commits["commits_lost_with_the_site"] = len(self.commits.burnt)
+            commits["seconds_lost_with_the_site"] = round(self.burnt_seconds, 4)
         return {
             **commits,
             "ok": self.ok,

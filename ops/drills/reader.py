@@ -4,7 +4,7 @@
 `ready`; `read` (count: transactions since the last one; with CONSISTENCY also each of them, with its begin, its
 end and the writers' counts that it saw); `retry` (error); `wrong` (what). It ends when its standard input is
 closed. In one transaction a writer's count and its newest commits must belong together, and from one transaction
-to the next nothing may go back.
+to the next nothing may go back, unless the storage has said that it went to a site which lacks something.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import time
 from typing import Any
 
 from raftstorage.ops.drills.objects import PLACE
-from raftstorage.ops.drills.writer import CACHE_BYTES, say
+from raftstorage.ops.drills.writer import CACHE_BYTES, say, storage_at
 
 PAUSE_SECONDS = 0.02
 #: How many of a writer's newest commits are checked.
@@ -25,7 +25,6 @@ DEPTH = 5
 
 def main(addresses: str, number: int, wait_timeout: float, consistency: str = "") -> None:
     import ZODB
-    from raftstorage.client import ClientStorage
 
     stop = threading.Event()
 
@@ -34,7 +33,7 @@ def main(addresses: str, number: int, wait_timeout: float, consistency: str = ""
         stop.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
-    storage = ClientStorage(
+    storage = storage_at(
         addresses,
         wait_timeout=wait_timeout,
         read_only=True,
@@ -52,6 +51,7 @@ def _read(db: Any, stop: threading.Event, *, each: bool) -> None:
     newest: dict[str, int] = {}
     done, told = 0, time.monotonic()
     steps: list[Any] = []
+    feed, era = db.storage.cluster.feed, 0  # of the transaction before
 
     def tell() -> None:
         say(event="read", count=done, **({"reads": steps} if each else {}))
@@ -59,7 +59,11 @@ def _read(db: Any, stop: threading.Event, *, each: bool) -> None:
     while not stop.wait(PAUSE_SECONDS):
         begun = time.monotonic()
         try:
+            began_in = feed.era
             with db.transaction() as connection:
+                if feed.era != era:
+                    newest.clear()
+                era = began_in
                 _look(connection, newest)
             done += 1
             if each:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Any, Protocol
@@ -72,6 +72,7 @@ class Report:
     misplaced: tuple[str, ...]  # there, but not at the tid that was acknowledged
     retries: int  # commits that a writer had to try again after an error
     gaps: tuple[Gap, ...]
+    burnt: tuple[Ack, ...] = ()  # acknowledged by a site that was lost before the other one had them; not `lost`
 
     @property
     def ok(self) -> bool:
@@ -166,6 +167,7 @@ def analyse(
     seconds: float,
     writers: int,
     retries: int = 0,
+    burnt: Collection[Ack] = (),
 ) -> Report:
     """Compares what was acknowledged with `committed`: unique id -> tids (hexadecimal) in the database."""
     return Report(
@@ -174,11 +176,12 @@ def analyse(
         seconds=seconds,
         acknowledged=len({ack.uid for ack in acks}),
         committed=len(committed),
-        lost=tuple(sorted({ack.uid for ack in acks if ack.uid not in committed})),
+        lost=tuple(sorted({ack.uid for ack in acks if ack.uid not in committed and ack not in burnt})),
         doubled=tuple(sorted(uid for uid, tids in committed.items() if len(tids) > 1)),
         misplaced=tuple(
             sorted({ack.uid for ack in acks if ack.uid in committed and ack.tid not in committed[ack.uid]})
         ),
         retries=retries,
         gaps=gaps(acks, kills, end),
+        burnt=tuple(ack for ack in acks if ack in burnt),
     )

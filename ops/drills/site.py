@@ -31,6 +31,8 @@ class Fault(enum.Enum):
     CUT_OFF = "cut off from the other nodes"
     SLOW_DISK = "given a slow disk"
     FULL_DISK = "given a full disk"
+    BURN = "killed (SIGKILL), all disks lost"
+    HAND_OVER = "stopped for the other one"
 
 
 class Site(Protocol):
@@ -38,7 +40,7 @@ class Site(Protocol):
 
     @property
     def addresses(self) -> str:
-        """For clients."""
+        """For clients, as in a URI behind its scheme."""
 
     def nodes(self) -> Mapping[str, str]:
         """The address of each node, by name. Names outlive a node's process, disk and node id."""
@@ -46,8 +48,9 @@ class Site(Protocol):
     def zones(self) -> Mapping[str, str]:
         """The zone of each node, by name. CommandError when it is not known."""
 
-    def inject(self, fault: Fault, names: Sequence[str]) -> None:
-        """Has the fault befall all of these nodes at once."""
+    def inject(self, fault: Fault, names: Sequence[str]) -> bytes | None:
+        """Has the fault befall all of these nodes at once. If it may take commits with it: the last tid that is
+        left of those before."""
 
     def heal(self, fault: Fault, names: Sequence[str]) -> None:
         """Ends the fault. What was ended runs again when this returns; it may not have caught up yet."""

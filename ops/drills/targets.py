@@ -15,6 +15,7 @@ from raftstorage.ops.drills.outcome import Limits, Outcome
 from raftstorage.ops.drills.release import Release, parse_target
 from raftstorage.ops.drills.site import Fault
 from raftstorage.ops.drills.trial import Load, choose, run
+from raftstorage.ops.drills.two_sites import TwoSites
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto.net.tls import TLS_VARIABLE
 
@@ -25,13 +26,15 @@ def on_local_cluster(drill: Drill, load: Load, limits: Limits, say: Say) -> Outc
     """Does the drill on a new local cluster, which is gone afterwards."""
     require_node("raftstorage drill")
     os.environ.pop(TLS_VARIABLE, None)  # it is of another cluster
-    site = (
-        LocalSite(LocalCluster(drill.nodes), learner=drill.learner)
-        if drill.fault in LocalSite.faults
-        else PlayedSite(AfflictedCluster(drill.nodes), learner=drill.learner)
-    )
+    site: LocalSite | TwoSites
+    if drill.fault in TwoSites.faults:
+        site = TwoSites(LocalCluster(drill.nodes), LocalCluster(drill.nodes))
+    elif drill.fault in LocalSite.faults:
+        site = LocalSite(LocalCluster(drill.nodes), learner=drill.learner)
+    else:
+        site = PlayedSite(AfflictedCluster(drill.nodes), learner=drill.learner)
     with site:
-        say(f"{len(site.nodes())} nodes run at {site.addresses}")
+        say(f"{len(site.nodes())} nodes run at {','.join(site.nodes().values())}")
         return run(drill, site, load, limits, say)
 
 

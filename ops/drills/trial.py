@@ -117,8 +117,8 @@ class Trial:
         site, writers = self._site, self._writers
         voters = len(await_whole(site).voters)
         begun = time.monotonic()
-        site.inject(drill.fault, names)
-        writers.wait_commits(begun, COMMITS_BETWEEN)
+        kept = site.inject(drill.fault, names)
+        writers.wait_commits(begun if kept is None else time.monotonic(), COMMITS_BETWEEN)
         _wait_until(begun + drill.lasting)
         healed = time.monotonic()
         site.heal(drill.fault, names)
@@ -127,7 +127,7 @@ class Trial:
         # Some commits with all nodes there come before the next fault.
         writers.wait_commits(whole, COMMITS_BETWEEN)
         _wait_until(begun + self._load.seconds_between)
-        return Strike(tuple(names), drill.fault.value, begun, healed, whole, after.leader)
+        return Strike(tuple(names), drill.fault.value, begun, healed, whole, after.leader, kept)
 
     def finish(self) -> None:
         """Has the clients end what they are at, and reads all commits back."""
@@ -145,6 +145,10 @@ class Trial:
 
         acks, reads, witnessed = self._writers.acks, self._readers.each, self._witness.each
         times = [strike.begun for strike in period.strikes]
+        burnt = {
+            ack for ack in acks if ack.uid not in self._committed and any(s.took(ack) for s in period.strikes)
+        }
+        left = [ack for ack in acks if ack not in burnt]
         return Outcome(
             drill=period.drill,
             commits=analyse(
@@ -155,10 +159,11 @@ class Trial:
                 seconds=period.ended - period.begun,
                 writers=self._load.writers,
                 retries=self._writers.retries,
+                burnt=burnt,
             ),
             strikes=period.strikes,
             read_gaps=gaps(reads, times, period.ended),
-            wrong=(*self._readers.wrong, *self._witness.wrong, *stale(witnessed, acks)),
+            wrong=(*self._readers.wrong, *self._witness.wrong, *stale(witnessed, left)),
             limits=limits,
             acks=during(acks),
             reads=during([*reads, *witnessed]),

@@ -29,9 +29,15 @@ def say(**event: Any) -> None:
     sys.stdout.flush()
 
 
+def storage_at(addresses: str, **options: Any) -> Any:
+    """A ClientStorage. `addresses`: see `Site`."""
+    from raftstorage.client.config.uri import resolve_cluster
+
+    return resolve_cluster(f"raftstorage://{addresses}", **options)[0]()
+
+
 def main(addresses: str, number: int, wait_timeout: float) -> None:
     import ZODB
-    from raftstorage.client import ClientStorage
 
     stop = threading.Event()
 
@@ -40,7 +46,7 @@ def main(addresses: str, number: int, wait_timeout: float) -> None:
         stop.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
-    storage = ClientStorage(addresses, wait_timeout=wait_timeout, cache_size=CACHE_BYTES)
+    storage = storage_at(addresses, wait_timeout=wait_timeout, cache_size=CACHE_BYTES)
     with contextlib.closing(ZODB.DB(storage)) as db:
         _write(db, number, stop)
 

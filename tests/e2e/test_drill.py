@@ -24,9 +24,9 @@ class ForkedAfflicted(AfflictedCluster):
         return Forked(program, arguments, self.log_path(i))
 
 
-def drill(*arguments: str, timeout: float) -> tuple[int, dict]:
+def drill(*arguments: str, timeout: float, name: str = "kill-leader") -> tuple[int, dict]:
     done = subprocess.run(
-        [sys.executable, "-m", "raftstorage.ops.cli", "drill", "kill-leader", "--json", *arguments],
+        [sys.executable, "-m", "raftstorage.ops.cli", "drill", name, "--json", *arguments],
         capture_output=True,
         text=True,
         timeout=timeout,
@@ -76,6 +76,16 @@ def test_each_other_drill_once_on_one_cluster(disk_directory: Path) -> None:
         (strike,) = outcomes[name].strikes
         assert strike.leader not in strike.names, name  # another one took over
     assert len(outcomes["rolling-restart"].strikes) == 2
+
+
+@pytest.mark.timeout(290)
+@pytest.mark.parametrize(("name", "times"), [("site-loss", 1), ("site-change", 2)])
+def test_two_sites(name: str, times: int) -> None:
+    code, report = drill("--writers", "2", "--seconds-between", "0", timeout=280, name=name)
+    assert (code, report["failures"]) == (0, [])
+    assert [each["leader"][-6:] for each in report["faults"]] == ["site 2", "site 1"][:times]
+    burnt = report["commits_lost_with_the_site"] if name == "site-loss" else 0
+    assert report["commits_in_database"] == report["commits_acknowledged"] - burnt > 40
 
 
 @pytest.mark.soak

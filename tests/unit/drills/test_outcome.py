@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from raftstorage.ops.drills.catalogue import DRILLS
+from raftstorage.ops.drills.catalogue import DRILLS, OF_SITES
 from raftstorage.ops.drills.figures import show
 from raftstorage.ops.drills.outcome import Limits, Outcome, Strike
 from raftstorage.ops.drills.page import page
@@ -95,3 +95,18 @@ def test_the_page_needs_nothing_else_and_marks_the_fault() -> None:
 def test_a_page_of_a_drill_without_an_answer() -> None:
     nothing = analyse([], [4.0], {}, end=9.9, seconds=9.9, writers=1)
     assert "no commit was acknowledged" in page(outcome(commits=nothing, acks=(), reads=()))
+
+
+def test_only_what_came_after_the_named_transaction_and_before_the_fire_may_burn() -> None:
+    strike = Strike(("site 1",), "killed", 4.0, 6.5, 7.0, "node 1 of site 2", kept=b"\2")
+    named, burnt, at_the_new_site = (
+        Ack(0, tid, tid, at, at) for tid, at in (("02", 3.6), ("03", 3.7), ("04", 6.0))
+    )
+    acks = named, burnt, at_the_new_site
+    assert [strike.took(each) for each in acks] == [False, True, False]
+    commits = analyse(acks, [4.0], {"04": ["04"]}, end=9.9, seconds=9.9, writers=1, burnt={burnt})
+    found = outcome(drill=OF_SITES[0], commits=commits, strikes=(strike,))
+    assert found.failures == ("commits lost: 1",)
+    told = found.as_json()
+    assert (told["commits_lost_with_the_site"], told["seconds_lost_with_the_site"]) == (1, 0.3)
+    assert "1, of its last 0.30 s" in page(found)
