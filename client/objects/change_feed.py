@@ -251,8 +251,8 @@ def _of_cluster(storage: Any, since: bytes, last: bytes, is_tid: bool) -> Iterat
         yield [change for change in found if change.tid > since]
     if expects:
         raise ChangesLost(
-            f"there is no transaction {since.hex()}: the nodes were set back to an older copy, or it is another "
-            "database's",
+            f"there is no transaction {since.hex()}: the nodes were set back to an older copy, another site "
+            "has taken over without it, or it is another database's",
             storage.lastPack(),
         )
 

@@ -23,7 +23,9 @@ from ZODB.FileStorage import FileStorage
 from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, UndoError
 
 from tests.e2e.nodes import admin_status
+from tests.e2e.released import Release, software
 from tests.e2e.test_up import read_until
+from tests.e2e.upgrades.processes import MixedCluster
 from tests.forked import COMMAND, Forked, run_command
 from tests.lines import DistantCluster
 
@@ -487,3 +489,30 @@ def test_a_site_of_the_release_before(
     assert refused.returncode == 3 and "bring its software up to date" in refused.stderr
     assert records(site, tmp_path / "there") == records(here, tmp_path / "here")
     assert promote(here, "--without-answer").returncode == 0
+
+
+def test_a_site_of_an_earlier_release_is_followed_after_a_rolling_upgrade(
+    start_cluster: Callable[..., LocalCluster], disk_directory: Path, tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    """By a program that was started too early, and waits."""
+    old, here, errors = software("1c61e88", tmp_path / "software"), start_cluster(nodes=1), tmp_path / "errors"
+    with MixedCluster(old, directory=disk_directory / "old") as site:
+        words = ["follow", site.addresses, "--to", here.addresses, "--beside", here.addresses]
+        program = Forked(COMMAND, words, errors)
+        try:
+            with Editor(site.addresses, tmp_path / "blobs") as editor:
+                wait_for(lambda: editor.commits > 30, "some commits")
+                with open_database(site.addresses) as db:
+                    db.pack()
+                wait_for(lambda: "bring its software up to date" in errors.read_text(), "a word of it", 60)
+                for i in range(3):
+                    site.stop(i)
+                    site.releases[i] = Release("today")
+                    site.start(i)
+                    site.leader(60)
+            wait_until_equal(site, here, wait_for)
+        finally:
+            program.kill()
+            program.wait()
+        assert records(site, tmp_path / "there") == records(here, tmp_path / "here")
+        assert promote(here).returncode == 0

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.client import Blob, ClientDisconnected, ClientStorage, CommitOutcomeUnknown
+from raftstorage.client import Blob, ChangesLost, ClientDisconnected, ClientStorage, CommitOutcomeUnknown
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.standing import stand
@@ -178,6 +178,25 @@ def test_what_a_forced_promotion_loses_is_said(
         connection.root()["a"]["number"] = 3
     assert sites.second.status(0).last_tid == storage.lastTransaction()
     assert sites.first.status(0).last_tid == lost
+
+
+@pytest.mark.parametrize("planned", [True, False])
+def test_a_feed_of_changes_goes_on_or_says_that_it_cannot(
+    sites: Sites, planned: bool, wait_for: Callable[..., Any]
+) -> None:
+    db = open_database(sites.storage())
+    sites.bring()
+    with db.changes() as feed:
+        db.run(lambda connection: connection.root().update(number=1))
+        assert next(feed).tid == sites.first.status(0).last_tid
+        (sites.change if planned else sites.force)()
+        wait_for(lambda: sites.is_at_second(db.storage), "the client to go over")
+        db.run(lambda connection: connection.root().update(number=2))
+        if planned:
+            assert next(feed).tid == sites.second.status(0).last_tid
+        else:
+            with pytest.raises(ChangesLost, match="there is no transaction"):
+                next(feed)
 
 
 def test_clients_go_back_to_a_site_that_is_opened_again(sites: Sites, wait_for: Callable[..., Any]) -> None:
