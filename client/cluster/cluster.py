@@ -47,7 +47,8 @@ from .loop import Arrival, LoopUse, Result, Waiter, run_in_loop, shared_loop
 from .newest import OPEN_SECONDS, Newest
 from .piping import Pipe
 from .replica_stream import dial
-from .replicas import Replicas, Running, Surroundings
+from .replicas import Replicas, Surroundings
+from .running_flow import Running
 
 log = logging.getLogger(__name__)
 

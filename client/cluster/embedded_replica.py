@@ -16,7 +16,8 @@ from ..flows.cluster_errors import ClusterError, DirectoryInUse, EmbeddedError
 from ..flows.policy import Flow, Replica, Step
 from .loop import Result, Waiter
 from .replica_stream import EOF, Connection, Dial, Owner, Stream
-from .replicas import CHECK_SECONDS, Replicas, Running
+from .replicas import CHECK_SECONDS, Replicas
+from .running_flow import Running
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]

@@ -17,7 +17,7 @@ from raftstorage.client.cluster.call_parts import TakeBack, Transfer
 from raftstorage.client.cluster.loop import Waiter
 from raftstorage.client.cluster.replica_stream import Connection as RealConnection
 from raftstorage.client.cluster.replica_stream import dial
-from raftstorage.client.cluster.replicas import Running
+from raftstorage.client.cluster.running_flow import Running
 from raftstorage.client.flows import bodies
 from raftstorage.client.flows.bodies import LargeBody, Record, make_body
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
