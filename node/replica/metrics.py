@@ -382,7 +382,7 @@ class _Copies(Collector):
 
 
 class _Site(Collector):
-    """How far a cluster is behind the one that it follows."""
+    """How far a cluster is behind the one that it follows, and whether both may take writes."""
 
     def __init__(self, followed: Callable[[], Followed | None]) -> None:
         self._followed = followed
@@ -394,10 +394,15 @@ class _Site(Collector):
         behind = GaugeMetricFamily(
             "raftstorage_site_behind_transactions", "Transactions of that site that it lacks, as far as it knows"
         )
-        if (found := self._followed()) is not None and not (found.stopped or found.untold):
+        untold = GaugeMetricFamily(
+            "raftstorage_site_untold", "1 while the site that this cluster has taken over from does not know of it"
+        )
+        if (found := self._followed()) is not None and found.untold:
+            untold.add_metric([], 1)
+        elif found is not None and not found.stopped:
             age.add_metric([], time.time() - found.complete if found.complete else inf)
             behind.add_metric([], found.behind)
-        yield from (age, behind)
+        yield from (age, behind, untold)
 
 
 def _spare(driver: Driver, connected: Callable[[int], bool]) -> int:

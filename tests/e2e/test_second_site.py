@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
+from urllib.request import urlopen
 
 import pytest
 from persistent.mapping import PersistentMapping
@@ -305,6 +306,8 @@ def test_a_site_that_does_not_answer(
     assert forced.returncode == 0, forced.stderr
     write(here, 3)
     assert here.status(0).followed.untold
+    with urlopen(f"http://{here.metrics_address(0)}/metrics", timeout=30) as page:
+        assert b"\nraftstorage_site_untold 1" in page.read()
     site.start(0)
     words = ["follow", site.addresses, "--to", here.addresses, "--beside", here.addresses]
     teller = Forked(COMMAND, words, tmp_path / "errors")

@@ -241,6 +241,14 @@ groups:
             {{ $labels.job }} is {{ $value | humanizeDuration }} behind the site that it follows.
           runbook: docs/alerts.md#raftstoragesitebehind
 
+      - alert: RaftStorageSiteUntold
+        expr: max by (namespace, job) (raftstorage_site_untold) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The site that {{ $labels.job }} has taken over from does not know of it, and may take writes.
+          runbook: docs/alerts.md#raftstoragesiteuntold
+
       - alert: RaftStorageSnapshotsFail
         expr: sum by (namespace, job, instance) (increase(raftstorage_node_snapshot_failures_total[1h])) > 5
         labels: {severity: warning}

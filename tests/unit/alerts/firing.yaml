@@ -275,6 +275,7 @@ tests:
       - {series: 'raftstorage_client_cut_off{job="shop", instance="x", storage="main"}', values: '0x10 1x10'}
       - {series: 'raftstorage_site_behind_seconds{job="objects", instance="a"}', values: '0+300x60'}
       - {series: 'raftstorage_site_behind_seconds{job="objects", instance="b"}', values: '900+300x60'}
+      - {series: 'raftstorage_site_untold{job="objects", instance="a"}', values: '1x60'}
       # Node b lags.
       - {series: 'raftstorage_copy_age_seconds{job="objects", instance="a", copy="nightly"}', values: '129000+300x60'}
       - {series: 'raftstorage_copy_age_seconds{job="objects", instance="b", copy="nightly"}', values: '500000+300x60'}
@@ -325,6 +326,13 @@ tests:
             exp_annotations:
               summary: A pack of objects did not wait for the copy nightly, whose history has a gap.
               runbook: docs/alerts.md#raftstoragecopyincomplete
+      - alertname: RaftStorageSiteUntold
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects}
+            exp_annotations:
+              summary: The site that objects has taken over from does not know of it, and may take writes.
+              runbook: docs/alerts.md#raftstoragesiteuntold
       - alertname: RaftStorageSiteBehind
         eval_time: 1h
         exp_alerts:
