@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Container, Iterable
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.references import REFERENCE
@@ -36,9 +36,8 @@ _ENOUGH = 16
 _TRY_EVERY, _TRY = 32, 4
 #: Of each thread, so many of the latest records with references are remembered.
 _READ = 6
-#: A record's next references are looked for in so many bytes. So many of them may be passed over, which
-#: are not counted within _CLOSE bytes: hardly more fit in.
-_NEAR, _PASSED, _CLOSE = 4096, 8, 128
+#: A record's next references are looked for in so many bytes. So many of them may be passed over.
+_NEAR, _PASSED = 4096, 8
 #: An object that is loaded out of order is looked for in a record of at most _SHORT bytes: the first _JUMPS times,
 #: then each _JUMPS-th time, as a search takes long, and an application that jumps about goes on to jump.
 _SHORT, _JUMPS = 64 << 10, 16
@@ -66,21 +65,29 @@ class _Read:
     """A record that was read. `at`: behind the reference that was `followed` last. `missed`: loads since then that
     were not of its next references."""
 
-    __slots__ = ("at", "data", "followed", "missed")
+    __slots__ = ("_next", "at", "data", "followed", "missed")
 
     def __init__(self, data: bytes, at: int = 0) -> None:
         self.data = data
         self.at = at
         self.followed = False
         self.missed = 0
+        self._next: dict[bytes, int] | None = None
 
     def follow(self, oid: bytes) -> bool:
         """Goes behind the reference to `oid`, if that is one of the next."""
-        begin = self.at
-        at = self.data.find(oid, begin, begin + _NEAR)
-        if at < 0 or (at > begin + _CLOSE and len(REFERENCE.findall(self.data, begin, at)) > _PASSED):
+        if self._next is None:
+            first = REFERENCE.search(self.data, self.at, self.at + _NEAR)
+            if first is not None and first[1] == oid:  # as mostly: the others need not be found
+                self.at, self.missed = first.end(), 0
+                return True
+            self._next = {}
+            for match in islice(REFERENCE.finditer(self.data, self.at, self.at + _NEAR), _PASSED + 1):
+                self._next.setdefault(match[1], match.end())
+        at = self._next.get(oid)
+        if at is None:
             return False
-        self.at, self.missed = at + 8, 0
+        self.at, self.missed, self._next = at, 0, None
         return True
 
     def next_unseen(self, seen: set[bytes]) -> bytes | None:
@@ -98,7 +105,7 @@ class _Read:
             return
         at = self.data.find(oid)
         if at >= 0:
-            self.at = at + 8
+            self.at, self._next = at + len(oid), None
 
 
 class _Trip:
