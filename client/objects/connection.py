@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from .mvcc import Snapshot
     from .savepoints import Saved
 
-#: A record, its serial, and what reads the state.
-Fetched = tuple[bytes, bytes, Callable[[], Any]]
+#: An object's id, its record and serial, and what reads the state.
+Fetched = tuple[bytes, bytes, bytes, Callable[[], Any]]
 
 
 @implementer(IPersistentDataManager, ISynchronizer)
@@ -65,7 +65,7 @@ class Connection:
         self.watch = Watch(self) if strict else None
         self._changes: Changes | None = None  # of the current transaction
         self._has_advanced = False  # since it was opened
-        self._fetched: Fetched | None = None  # the record of the object that is loaded next
+        self._fetched: Fetched | None = None  # of the ghost that `get` has made last
         self._in_use = threading.RLock()
 
     # ---- objects -----------------------------------------------------------------------------------------------
@@ -81,34 +81,26 @@ class Connection:
         found = self.cache.get(oid)
         if found is None and self._changes is not None:
             found = self._changes.new.get(oid)
-        return self._fetch(oid)[0] if found is None else found
+        return self._fetch(oid) if found is None else found
 
     __getitem__ = get
 
     def get_loaded(self, oid: bytes) -> Any:
-        """The object with this id, with its state. Reads its record once, where `get` and the first use do so
-        twice."""
-        found = self.cache.get(oid)
-        if found is None and self._changes is None:
-            self._want_open()
-            found, self._fetched = self._fetch(oid)
-        elif found is None:
-            found = self.get(oid)
-        try:
-            found._p_activate()
-        finally:
-            self._fetched = None
+        """The object with this id, with its state."""
+        found = self.get(oid)
+        found._p_activate()
         return found
 
-    def _fetch(self, oid: bytes) -> tuple[Any, Fetched]:
-        """A ghost, and its record. POSKeyError."""
+    def _fetch(self, oid: bytes) -> Any:
+        """A ghost. Its record is kept, as its state is mostly wanted next. POSKeyError."""
         try:
             data, serial = self.load(oid)
         except BaseException as error:
             self._refuse_halves(error, None, f"object 0x{oid.hex()}")
             raise
         ghost, state = self.reader.begin(data)
-        return self.reader.keep(oid, ghost), (data, serial, state)
+        self._fetched = oid, data, serial, state
+        return self.reader.keep(oid, ghost)
 
     def add(self, obj: Persistent) -> None:
         """Stores a new object also if no other refers to it, and gives it an id now."""
@@ -302,11 +294,11 @@ class Connection:
             )
         try:
             fetched, self._fetched = self._fetched, None
-            if fetched is None:
+            if fetched is None or fetched[0] != oid:
                 data, serial = self.load(oid)
                 state = self.reader.state(data)
             else:
-                data, serial, read = fetched
+                _, data, serial, read = fetched
                 state = read()
             obj.__setstate__(completed(obj, state))
             if isinstance(obj, blob.Blob):
@@ -452,6 +444,7 @@ class Connection:
 
     def _advance(self, *, ask: bool) -> None:
         self._has_advanced = True
+        self._fetched = None
         self.current.clear()
         changed = self.snapshot.advance(ask)
         if changed is None:
@@ -463,6 +456,7 @@ class Connection:
     def invalidate(self, oids: Iterable[bytes]) -> None:
         """Makes ghosts of objects. One that loads itself at once, and fails, does so again at its next use."""
         left = list(oids)
+        self._fetched = None
         try:
             self.cache.invalidate(left)
         except BaseException as error:

@@ -61,6 +61,33 @@ def test_a_query_reads_its_members_together(connection: Any, read_alone: list[by
     assert not {book._p_oid for book in found}.intersection(read_alone)
 
 
+def test_a_member_is_read_once_by_its_key(connection: Any, read_alone: list[bytes]) -> None:
+    book = connection.root["books"][5]
+    assert book.title == "old"
+    assert read_alone.count(book._p_oid) == 1
+
+
+def test_a_ghost_does_not_get_the_state_of_the_transaction_before(db: Any, connection: Any) -> None:
+    book = connection.root["books"][5]
+    with db.transaction() as other:
+        other.root["books"][5].title = "new"
+    connection.sync()
+    assert book.title == "new"
+
+
+def test_a_ghost_does_not_get_the_state_that_was_rolled_back(connection: Any) -> None:
+    connection.root["books"][4].title = "new"
+    before = connection.savepoint()
+    connection.root["books"][5].title = "new"
+    oid = connection.root["books"][5]._p_oid
+    connection.savepoint()
+    connection.root["books"][5]._p_deactivate()
+    assert connection.cache.get(oid) is None
+    book = connection.get(oid)
+    before.rollback()
+    assert book.title == "old"
+
+
 def test_members_in_memory_are_not_read_again(db: Any, connection: Any) -> None:
     query = connection.root["books"].find(price=at_least(100))[:100]
     found = list(query)
