@@ -12,6 +12,9 @@ from BTrees.OOBTree import OOBTree, OOBucket, OOSet, OOTreeSet
 
 from ..objects.packed_words import packed, unpacked
 
+#: An inner part of an index has so many parts at most. To load it makes a ghost of each, and a search needs one.
+PARTS = 60
+
 
 class MemberLeaf(LOBucket):  # type: ignore[misc]
     pass
@@ -34,6 +37,7 @@ class Entries(OOTreeSet):  # type: ignore[misc]
 
     _bucket_type = EntryLeaf
     max_leaf_size = 120
+    max_internal_size = PARTS
 
 
 class UniqueLeaf(OOBucket):  # type: ignore[misc]
@@ -45,6 +49,7 @@ class Uniques(OOBTree):  # type: ignore[misc]
 
     _bucket_type = UniqueLeaf
     max_leaf_size = 120
+    max_internal_size = PARTS
 
 
 class WordLeaf(OOBucket):  # type: ignore[misc]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.collections.index_trees import Entries, Members, Uniques
+from raftstorage.client.collections.index_trees import PARTS, Entries, Members, Uniques
 from raftstorage.client.collections.leaves import Range, estimate, look_up, read
 
 
@@ -69,7 +69,8 @@ def test_the_shape_tells_about_how_many_keys_a_range_has(size: int) -> None:
     tree = Entries((2, number, 0) for number in range(size))
     for low, high in ((0, size), (size // 3, size // 2), (size // 2, size // 2 + size // 50), (5, 6)):
         guess = estimate(tree, Range((2, low), (2, high)))
-        assert (high - low) / 2 - 60 <= guess <= (high - low) * 2 + 60
+        # Rising keys leave the first and the last inner part twice as full as those between, which are not read.
+        assert (high - low) / 2 - 60 <= guess <= (high - low) * 3 + 60
     assert estimate(tree, Range((2, 5), (2, 5))) == 0
 
 
@@ -83,3 +84,27 @@ def test_many_leaves_are_loaded_in_one_trip(tmp_path: Any, monkeypatch: pytest.M
             monkeypatch.setattr(connection, "prefetch", lambda leaves: trips.append(len(leaves)))
             assert sum(map(len, read(connection.root["tree"], Range((2,), (3,))))) == 20_000
         assert sum(trips) > 300 and len(trips) < 30
+
+
+@pytest.mark.parametrize("kind", [Entries, Uniques])
+def test_a_search_in_a_large_index_makes_few_ghosts(kind: Any) -> None:
+    keys = [(2, number, 0) for number in range(20_000)]
+    with open_database("memory:") as db, db.transaction() as connection:
+        tree = connection.root["tree"] = kind(keys if kind is Entries else dict.fromkeys(keys, 0))
+        connection.transaction_manager.commit()
+        connection.cache.minimize()
+        assert (2, 10_000, 0) in tree
+        assert len(connection.cache) < 2 * PARTS
+
+
+def test_an_index_that_was_stored_with_wider_parts_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    with open_database("memory:") as db:
+        with monkeypatch.context() as patched, db.transaction() as connection:
+            patched.setattr(Entries, "max_internal_size", 250)
+            connection.root["tree"] = Entries((2, number, 0) for number in range(40_000))
+        with db.transaction() as connection:
+            connection.cache.minimize()
+            tree = connection.root["tree"]
+            tree.update((2, number, 1) for number in range(0, 40_000, 2))
+            tree._check()
+            assert sum(map(len, read(tree, Range((2,), (3,))))) == 60_000
