@@ -4,8 +4,9 @@
 
 Both sync each commit, and take turns: each round loads a tenth of the books, and then both are opened anew for the
 other jobs. Times are medians, ratios are medians of the rounds' ones; below 1 RaftStorage is faster. "cpu" counts
-this process's time only, which others on the machine hardly change. At the end the same queries run among ten
-times as many books.
+this process's time only, with that of RocksDB's threads. On a busy machine only that tells something: a job of a
+millisecond mostly ends before the next process has its turn, and one of a few waits for all others. At the end the
+same queries run among a tenth of the books, which were loaded and read in the same way.
 """
 
 from __future__ import annotations
@@ -319,7 +320,10 @@ def main(books: int = 100_000, rounds: int = 10) -> None:
 
         few = books // 10
         sizes = {"all": sides["ours"], "few": make(Ours, few)}
-        sizes["few"].load([facts(number, few) for number in range(few)])
+        Load([facts(number, few) for number in range(few)], 1, COMMIT)(sizes["few"])
+        sizes["few"].close()
+        sizes["few"].open()
+        sizes["few"].walk()
         picks = {sizes["all"]: chosen, sizes["few"]: Choice(few)}
         heads("microseconds, RaftStorage", f"{books:,} books", f"{few:,}")
         for name, work in {
