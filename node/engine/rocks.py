@@ -48,6 +48,8 @@ _UNWRITTEN_BYTES = 72 << 20
 _LOOK_BYTES = 16 << 10
 #: Of blocks of tables, and of their indexes and filters, in memory.
 CACHE_BYTES = 64 << 20
+#: Of a usual block: the cache has room for as many blocks as fit with this size.
+_BLOCK_BYTES = 4 << 10
 #: How long the end of the interpreter waits for a flush or a compaction.
 END_SECONDS = 10.0
 
@@ -65,7 +67,8 @@ def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     tables = rocksdict.BlockBasedOptions()
     tables.set_format_version(6)
     tables.set_checksum_type(rocksdict.ChecksumType.xxh3())
-    tables.set_block_cache(rocksdict.Cache(cache_bytes))
+    # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order.
+    tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, _BLOCK_BYTES))
     # For lookups of transaction ids, nearly all of which are new.
     tables.set_bloom_filter(10, False)
     # Else indexes and filters take memory as the database grows. In parts: one lookup needs little of them.
