@@ -6,7 +6,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
@@ -16,8 +16,9 @@ from ..cluster import Cluster
 from ..cluster.standing import StandingRefused, stand
 from ..flows.cluster_errors import ClusterError
 from ..storage.bulk import restore_all
+from ..storage.iteration import CommittedTransaction
 from ..zodb import POSException
-from .site_news import Run
+from .site_news import News, Run
 from .sources import LiveSite, Source
 
 log = logging.getLogger(__name__)
@@ -53,7 +54,7 @@ class Follower:
         self._standing = pb.Standing()  # at the begin
         self._described = pb.Follow()  # the site, as the cluster was told
         self._last, self._packs = Z64, 0
-        self._whole_from = b""  # up to here the cluster lacks moments, and may not be packed yet
+        self._whole_from = b""  # up to here the cluster lacks moments
         self._news = threading.Event()
         self._told = -TELL_SECONDS
         self._silence = 0, 0.0  # when another program was last heard of, and since when nothing came
@@ -86,9 +87,7 @@ class Follower:
         found = self._site.news(self._last, self._packs, max(point, self._last))
         over = False
         while not over:
-            run = Run(found, self._site.blob_of, time.monotonic() + TELL_SECONDS)
-            restore_all(self._here, run, None, DELIVERY_SECONDS, self._standing.following)
-            self._last = run.last or self._last
+            run = self._restore(found)
             match run.stopped_at:
                 case pb.PackEvent() as event:
                     stand(self._here, pb.Stand(pack=event))
@@ -100,12 +99,18 @@ class Follower:
             over = run.over
             if not over and time.monotonic() - self._told >= TELL_SECONDS:
                 self._tell(0.0)
-        if b"" < self._whole_from <= self._last:  # no event may have told of that pack
-            stand(self._here, pb.Stand(pack=pb.PackEvent(after=self._last, tid=self._whole_from, last=True)))
-            self._whole_from = b""
+        if self._last < self._whole_from == point:  # that pack has left nothing of the site's last transaction
+            empty = CommittedTransaction(pb.CommittedTransaction(tid=point, status=b"p"))
+            self._restore(iter([empty]))
         if tells:
             self._tell(complete)
         return self._last
+
+    def _restore(self, found: Iterator[News]) -> Run:
+        run = Run(found, self._site.blob_of, time.monotonic() + TELL_SECONDS)
+        restore_all(self._here, run, None, DELIVERY_SECONDS, self._standing.following)
+        self._last = run.last or self._last
+        return run
 
     def _tell(self, complete: float) -> None:
         self._reached(complete=int(complete * 1000), behind=self._site.behind(self._last))

@@ -12,7 +12,8 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.cluster.subscriptions import subscriptions
 from raftstorage.client.sites.follower import Follower
-from raftstorage.proto.tids import Z64
+from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.proto.tids import Z64, after
 from ZODB.utils import z64
 
 from tests.commits import commit, commit_blob
@@ -133,3 +134,17 @@ def test_a_database_that_was_packed_before(
     follower.begin()
     assert follower.bring(everything=True) == serial == stand(here).whole_from
     assert records(tmp_path / "here") == records(tmp_path / "site")
+
+
+def test_a_pack_has_left_nothing_of_the_last_transaction(
+    opened: Callable[[str], Cluster], storage: ClientStorage
+) -> None:
+    """The copy is whole without a later one, which a site that has stopped never commits."""
+    serial = commit(storage, {z64: (z64, NEW_ROOT)})
+    last = commit(storage, {storage.new_oid(): (z64, NEW_ROOT)})
+    storage.pack(None, None, gc=True)
+    here = opened("here")
+    follower = Follower(opened("site"), here, "there:1")
+    follower.begin()
+    assert follower.bring(everything=True) == last
+    assert here.load(z64, after(last), last).serial == serial
