@@ -12,6 +12,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import after
 
 from ..cluster import Cluster
+from ..flows.cluster_errors import ClusterError
 from ..storage.iteration import CommittedTransaction
 from ..storage.reader_at import transaction_pages
 from ..zodb import TransactionRecord
@@ -40,14 +41,21 @@ def news(site: Cluster, last: bytes, packs: int, point: bytes) -> Iterator[News]
                 if each is not large:
                     yield CommittedTransaction(each)
             if large is not None:
-                rest = partial(transaction_pages, site, last, last, point, position=page.position)
-                yield CommittedTransaction(large, rest)
+                yield CommittedTransaction(large, partial(_rest, site, last, point, page))
                 break  # the pages go on behind it
             for event in events:
                 packs = event.number
                 yield event
         else:
             return
+
+
+def _rest(site: Cluster, tid: bytes, point: bytes, first: pb.Transactions) -> Iterator[pb.Transactions]:
+    """Of a large transaction that the page `first` ends with. ClusterError: it has to be read again."""
+    for page in transaction_pages(site, tid, tid, point, position=first.position):
+        if first.packed < page.packed >= tid:
+            raise ClusterError(f"a pack did not wait, and may have removed some of transaction {tid.hex()}")
+        yield page
 
 
 class Run:

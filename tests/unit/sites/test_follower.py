@@ -11,7 +11,11 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.cluster.subscriptions import subscriptions
+from raftstorage.client.flows.cluster_errors import ClusterError
 from raftstorage.client.sites.follower import Follower
+from raftstorage.client.sites.site_news import news
+from raftstorage.client.storage import reader_at
+from raftstorage.client.storage.iteration import CommittedTransaction
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.proto.tids import Z64, after
 from ZODB.utils import z64
@@ -148,3 +152,18 @@ def test_a_pack_has_left_nothing_of_the_last_transaction(
     follower.begin()
     assert follower.bring(everything=True) == last
     assert here.load(z64, after(last), last).serial == serial
+
+
+def test_a_pack_between_the_pages_of_a_transaction(
+    opened: Callable[[str], Cluster], storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What is left of it must not pass for the whole."""
+    monkeypatch.setattr(reader_at, "PAGE_BYTES", 1000)
+    oids = [storage.new_oid() for _ in range(10)]
+    serial = commit(storage, dict.fromkeys(oids, (z64, b"1" * 500)))
+    large = next(news(opened("site"), Z64, 0, serial))
+    assert isinstance(large, CommittedTransaction)
+    commit(storage, {oids[-1]: (serial, b"2")})
+    storage.pack(None, None, gc=False)
+    with pytest.raises(ClusterError, match="a pack did not wait"):
+        list(large)
