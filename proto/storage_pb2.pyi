@@ -682,20 +682,22 @@ class Subscription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ...) -> None: ...
 
 class Stand(_message.Message):
-    __slots__ = ("follow", "pack", "reached", "open", "stop", "told")
+    __slots__ = ("follow", "pack", "reached", "open", "stop", "told", "following")
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
     PACK_FIELD_NUMBER: _ClassVar[int]
     REACHED_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     TOLD_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     follow: Follow
     pack: PackEvent
     reached: Reached
     open: Open
     stop: Stop
     told: bytes
-    def __init__(self, follow: _Optional[_Union[Follow, _Mapping]] = ..., pack: _Optional[_Union[PackEvent, _Mapping]] = ..., reached: _Optional[_Union[Reached, _Mapping]] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., told: _Optional[bytes] = ...) -> None: ...
+    following: bytes
+    def __init__(self, follow: _Optional[_Union[Follow, _Mapping]] = ..., pack: _Optional[_Union[PackEvent, _Mapping]] = ..., reached: _Optional[_Union[Reached, _Mapping]] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., told: _Optional[bytes] = ..., following: _Optional[bytes] = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("takeover", "told", "oids")

@@ -90,7 +90,7 @@ class Follower:
             run = self._restore(found)
             match run.stopped_at:
                 case pb.PackEvent() as event:
-                    stand(self._here, pb.Stand(pack=event))
+                    self.stand(pb.Stand(pack=event))
                     self._packs = event.number
                 case bytes() as packed:
                     log.warning("a pack did not wait: nothing can be read here before %s", time_of(packed))
@@ -119,7 +119,13 @@ class Follower:
 
     def _reached(self, complete: int = 0, behind: int = 0, whole_from: bytes = b"") -> None:
         news = pb.Reached(complete=complete, behind=behind, whole_from=whole_from)
-        stand(self._here, pb.Stand(reached=news))
+        self.stand(pb.Stand(reached=news))
+
+    def stand(self, news: pb.Stand) -> None:
+        """Tells the cluster. StandingRefused: also if the site has changed since `begin`, while this program stood
+        still."""
+        news.following = self._standing.following
+        stand(self._here, news)
 
     def follow(self, goes_on: Callable[[], bool] = lambda: True) -> None:
         """Brings what is new as long as `goes_on`. Clusters that do not answer, or refuse, are asked again."""

@@ -29,7 +29,7 @@ def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes) -> byte
         last = follower.bring(everything=True)
     except ClusterError as error:
         raise NotAllHere(str(error)) from error
-    stand(here, pb.Stand(open=pb.Open(takeover=takeover, told=True, oids=stopped.lineage.oids)))
+    follower.stand(pb.Stand(open=pb.Open(takeover=takeover, told=True, oids=stopped.lineage.oids)))
     return last
 
 

@@ -50,6 +50,9 @@ class Sites(Packing):
         news = asked.WhichOneof("news")
         if news is None:
             return Applied(index, refused="news of a site, of a kind that this version does not know")
+        is_late = asked.following not in (b"", standing.following) and (standing.following or standing.stopped)
+        if is_late and self._all_know(LINEAGE_LEVEL):
+            return Applied(index, refused="the cluster has stopped, or has begun to follow anew, meanwhile")
         if news in ("follow", "open", "stop"):
             refused = getattr(self, f"_{news}")(getattr(asked, news), standing)
             if refused:

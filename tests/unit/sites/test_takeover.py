@@ -132,3 +132,26 @@ def test_a_new_cluster_that_follows_in_the_old_sites_place_is_not_stopped(sites:
         Follower(here, new, "here:1").begin()
         tell_left(new, here, stand(here))
         assert stand(new).following and not stand(here).site
+
+
+def test_a_command_that_stands_still_until_the_site_has_changed_back(
+    sites: Sites, storages: Storages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The answer that it has got from the other site holds no longer."""
+    (site, here), (there, _) = sites, storages
+    commit(there, {z64: (z64, b"1")})
+    whole: Callable[..., bytes] = Follower.bring
+
+    def bring(self: Follower, *, everything: bool = False) -> bytes:
+        last = whole(self, everything=everything)
+        if stand(site).stopped:
+            monkeypatch.undo()
+            take_over(site, here, "there:1", new_takeover())
+            take_over(here, site, "here:1", new_takeover())
+            Follower(site, here, "there:1").begin()
+        return last
+
+    monkeypatch.setattr(Follower, "bring", bring)
+    with pytest.raises(StandingRefused, match="follow anew"):
+        take_over(site, here, "there:1", new_takeover())
+    assert stand(here).following
