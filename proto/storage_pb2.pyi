@@ -710,16 +710,18 @@ class Open(_message.Message):
     def __init__(self, takeover: _Optional[bytes] = ..., told: _Optional[bool] = ..., oids: _Optional[int] = ...) -> None: ...
 
 class Stop(_message.Message):
-    __slots__ = ("takeover", "site", "common", "promoted")
+    __slots__ = ("takeover", "site", "common", "promoted", "packs")
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     SITE_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
+    PACKS_FIELD_NUMBER: _ClassVar[int]
     takeover: bytes
     site: str
     common: bytes
     promoted: int
-    def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ..., promoted: _Optional[int] = ...) -> None: ...
+    packs: int
+    def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ..., promoted: _Optional[int] = ..., packs: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
     __slots__ = ("following", "site", "history", "origin", "promoted", "with_ids")

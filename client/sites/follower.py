@@ -171,7 +171,7 @@ def tell_left(site: Cluster, here: Cluster, standing: pb.Standing) -> None:
         raise StandingRefused(f"{','.join(site.addresses)} has another database than the one that was followed")
     if site.site.standing.history not in here.site.names:  # else a cluster there follows this one
         stop = pb.Stop(takeover=standing.takeover, site=addresses_of(here), common=standing.common)
-        stop.promoted = standing.lineage.promoted
+        stop.promoted, stop.packs = standing.lineage.promoted, standing.packs
         stand(site, pb.Stand(stop=stop))
     stand(here, pb.Stand(told=standing.takeover))
     log.warning("%s has stopped: it knows now that this cluster has taken over", standing.site)

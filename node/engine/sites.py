@@ -94,6 +94,13 @@ class Sites(Packing):
                 f"the cluster has transactions after {standing.common.hex()} that {standing.site} does not have: "
                 "have an empty one follow it, and keep this one until nobody misses them"
             )
+        if standing.stopped and self._all_know(LINEAGE_LEVEL):
+            unknown_there = self.pack_events(standing.common, standing.packs)
+            if any(event.oids for event in unknown_there):
+                return (
+                    f"a pack has removed garbage here that {standing.site} has, and may refer to again: have an "
+                    "empty one follow it"
+                )
         if not standing.following:  # with a history that it knows nothing of yet
             standing.Clear()
             standing.following = asked.following
@@ -111,7 +118,8 @@ class Sites(Packing):
         site = "" if standing.stopped or asked.told else standing.site
         takeover = asked.takeover or standing.takeover
         common = standing.common if standing.stopped else self.last_tid
-        standing.CopyFrom(pb.Standing(site=site, takeover=takeover, common=common))
+        packs = standing.packs if site and self._all_know(LINEAGE_LEVEL) else 0
+        standing.CopyFrom(pb.Standing(site=site, takeover=takeover, common=common, packs=packs))
         return ""
 
     def _stop(self, asked: pb.Stop, standing: pb.Standing) -> str:
@@ -119,10 +127,11 @@ class Sites(Packing):
         if len(asked.takeover) != 16 or not 0 < len(asked.site) <= MOST_SITE:
             return "a take-over without a name or addresses"
         common, knows = asked.common or self.last_tid, self._all_know(LINEAGE_LEVEL)
+        packs = asked.packs if asked.common else self._events or 0
         if knows and 0 < asked.promoted <= min(standing.lineage.other, standing.lineage.promoted):
             return "the cluster has taken writes again after this take-over"
         if standing.stopped and knows:  # a take-over that has stopped it may have gone on without its answer
-            common = min(common, standing.common)
+            common, packs = min(common, standing.common), min(packs, standing.packs)
         elif standing.stopped and asked.takeover == standing.takeover:
             return ""
         elif standing.following:
@@ -130,6 +139,7 @@ class Sites(Packing):
         elif asked.takeover == standing.takeover:
             return "somebody has opened the cluster again after this take-over"
         stopped = pb.Standing(site=asked.site, stopped=True, takeover=asked.takeover, common=common)
+        stopped.packs = packs if knows else 0
         standing.CopyFrom(stopped)
         return ""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,7 @@ from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
 from raftstorage.client.sites.follower import Follower, tell_left
 from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
+from raftstorage.client.storage.tpc import NEW_ROOT
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
 
@@ -155,3 +156,19 @@ def test_a_command_that_stands_still_until_the_site_has_changed_back(
     with pytest.raises(StandingRefused, match="follow anew"):
         take_over(site, here, "there:1", new_takeover())
     assert stand(here).following
+
+
+@pytest.mark.parametrize("is_brought", [False, True])
+def test_an_old_site_that_has_collected_garbage(sites: Sites, storages: Storages, is_brought: bool) -> None:
+    """If the new one still has that, it may refer to it again."""
+    (site, here), (there, _) = sites, storages
+    commit(there, {z64: (z64, NEW_ROOT), there.new_oid(): (z64, NEW_ROOT)})
+    follower = Follower(site, here, "there:1")
+    follower.begin()
+    follower.bring(everything=True)
+    there.pack(None, None, gc=True)
+    if is_brought:
+        follower.bring(everything=True)
+    tell_left(site, here, open_alone(here, new_takeover()))
+    with nullcontext() if is_brought else pytest.raises(StandingRefused, match="removed garbage here"):
+        Follower(here, site, "here:1").begin()
