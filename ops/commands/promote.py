@@ -113,7 +113,7 @@ def _bring_rest(clusters: Clusters, here: Cluster, backup: str) -> None:
 def _take_over(here: Cluster, other: Reach, site: str, *, without_answer: bool, gone: bool) -> None:
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.standing import stand
-    from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
+    from raftstorage.client.sites.takeover import NotAllHere, new_takeover, take_over
 
     takeover = new_takeover()
     try:
@@ -124,16 +124,27 @@ def _take_over(here: Cluster, other: Reach, site: str, *, without_answer: bool, 
             f"site take writes again: raftstorage promote --addresses {site} --without-answer"
         ) from None
     except ClusterError as error:
-        if not without_answer:
-            raise CommandError(_unknown(site, here.read_point(), stand(here), error), EXIT_NO_ANSWER) from None
-        standing = open_alone(here, takeover, site)
-        echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
-        if gone:
-            _tell(here, other, site, standing, gone=True)
-        else:
-            echo(f"That one may still take writes. {_how_told(site)}")
+        standing = stand(here)
+        if standing.following and without_answer:
+            _take_over_alone(here, other, site, takeover, gone=gone)
+            return
+        if standing.following:
+            raise CommandError(_unknown(site, here.read_point(), standing, error), EXIT_NO_ANSWER) from None
+        if standing.takeover != takeover:
+            raise CommandError("another command has promoted this cluster meanwhile") from None
+        last = standing.common  # only the last answer was lost
+    echo(f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped")
+
+
+def _take_over_alone(here: Cluster, other: Reach, site: str, takeover: bytes, *, gone: bool) -> None:
+    from raftstorage.client.sites.takeover import open_alone
+
+    standing = open_alone(here, takeover, site)
+    echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
+    if gone:
+        _tell(here, other, site, standing, gone=True)
     else:
-        echo(f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped")
+        echo(f"That one may still take writes. {_how_told(site)}")
 
 
 def _tell(here: Cluster, other: Reach, site: str, standing: Standing, *, gone: bool) -> None:

@@ -14,6 +14,8 @@ from raftstorage.client.flows.cluster_errors import ClientDisconnected
 from raftstorage.client.sites.follower import Follower, tell_left
 from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
 from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.ops.command_error import CommandError
+from raftstorage.ops.commands.promote import _take_over
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
 
@@ -172,3 +174,20 @@ def test_an_old_site_that_has_collected_garbage(sites: Sites, storages: Storages
     tell_left(site, here, open_alone(here, new_takeover()))
     with nullcontext() if is_brought else pytest.raises(StandingRefused, match="removed garbage here"):
         Follower(here, site, "here:1").begin()
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_the_command_does_not_call_a_promotion_undone_that_is_done(
+    sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_own: bool
+) -> None:
+    """Its last answer was lost, or another command was quicker."""
+    site, here = sites
+
+    def fails_late(site: Cluster, here: Cluster, where: str, takeover: bytes) -> bytes:
+        take_over(site, here, where, takeover if is_own else new_takeover())
+        raise ClientDisconnected("no leader answered")
+
+    monkeypatch.setattr("raftstorage.client.sites.takeover.take_over", fails_late)
+    with nullcontext() if is_own else pytest.raises(CommandError, match="another command"):
+        _take_over(here, lambda: site, "there:1", without_answer=False, gone=False)
+    assert ("takes writes, with all" in capsys.readouterr().out) == is_own
