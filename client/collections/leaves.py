@@ -49,8 +49,8 @@ def read(tree: Any, wanted: Range, *, reverse: bool = False, pairs: bool = False
             found = tree.items if pairs else tree.keys
             yield list(found(low, high, False, True))[:: -1 if reverse else 1]
             return
-        end = place.number + 1 if reverse else min(place.number + many, len(place.leaves))
-        begin = max(end - many, 0) if reverse else place.number
+        end = place.number + 1 if reverse else min(place.number + many, bisect_left(place.bounds, high) + 1)
+        begin = max(end - many, bisect_right(place.bounds, low)) if reverse else place.number
         leaves = place.leaves[begin:end]
         _prefetch(tree, leaves)
         keys: list[Any] = []

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.collections.index_trees import PARTS, Entries, Members, Uniques
+from raftstorage.client.collections.index_trees import PARTS, Entries, EntryLeaf, Members, Uniques
 from raftstorage.client.collections.leaves import Range, estimate, look_up, read
 
 
@@ -108,3 +108,14 @@ def test_an_index_that_was_stored_with_wider_parts_grows(monkeypatch: pytest.Mon
             tree.update((2, number, 1) for number in range(0, 40_000, 2))
             tree._check()
             assert sum(map(len, read(tree, Range((2,), (3,))))) == 60_000
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_no_leaf_beside_a_range_is_loaded(reverse: bool) -> None:
+    with open_database("memory:") as db, db.transaction() as connection:
+        tree = connection.root["tree"] = Entries((2, number, 0) for number in range(3000))
+        connection.transaction_manager.commit()
+        connection.cache.minimize()
+        assert sum(map(len, read(tree, Range((2, 1000), (2, 1400)), reverse=reverse))) == 400
+        leaves = [each for _, each in connection.cache.lru_items() if type(each) is EntryLeaf]
+        assert all(leaf.keys((2, 1000), (2, 1400)) for leaf in leaves)
