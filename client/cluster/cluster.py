@@ -30,6 +30,8 @@ from ..flows.cluster_errors import (
     EmbeddedError,
     NotResumed,
     RequestRefused,
+    SetBack,
+    WrongCluster,
 )
 from ..flows.policy import Answer, Broken, Call, Flow, Happened, Send, Signal, Step
 from ..flows.promotions import Site
@@ -238,7 +240,8 @@ class Cluster:
                 raise ClientDisconnected(f"no node could be reached: {self.unreached()}")
             if now >= tell:
                 tell = deadline
-                log.warning("no node is reached yet, trying for %.0f s: %s", deadline - now, self.unreached())
+                how_long = f"for {deadline - now:.0f} s" if deadline - now < 86_400 else "on"
+                log.warning("no node is reached yet, trying %s: %s", how_long, self.unreached())
             self._news.wait((look if reached else min(tell, deadline)) - now)
 
     def close(self) -> None:
@@ -512,8 +515,11 @@ class Cluster:
         CommitOutcomeUnknown."""
         identity, body, era = unknown.transaction_id, unknown.body, unknown.era
         try:
-            if era is None or era == self.feed.accepted_era:
+            try:
                 return self.commit(identity, body, era=era)
+            except SetBack:
+                if era is None:
+                    raise
             return self._run("finish", self._replicas.outcome(identity, era, self.commit_timeout))[0].committed.tid
         except ClusterError as error:
             raise once_sent(error, identity, body, era) from error.__cause__
@@ -543,11 +549,20 @@ class Cluster:
 
     def unreached(self) -> str:
         """The nodes without a stream, and why, for an error message."""
-        return run_in_loop(lambda: unreached(self._replicas.table))
+        return run_in_loop(lambda: unreached(self._replicas.table) + self._replicas.of_other_site())
 
     def is_connected(self) -> bool:
         """Whether there is a stream to any replica."""
         return bool(run_in_loop(self._replicas.table.connected))
+
+    def is_replaced(self) -> bool:
+        """Whether nodes of another cluster answer at the addresses, and none of the one that was reached."""
+
+        def look() -> bool:
+            replicas = self._replicas
+            return not replicas.table.connected() and WrongCluster in map(type, replicas.refused.values())
+
+        return run_in_loop(look)
 
     def leader_address(self) -> str | None:
         """The address of the leader if there is a stream to it."""

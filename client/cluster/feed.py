@@ -44,8 +44,6 @@ class Feed:
         self.last = Z64
         #: How often the nodes were set back to a copy: as accepted, and as delivered.
         self.accepted_era = self.era = 0
-        #: After a set-back: tids in (first, second] were accepted, and are gone.
-        self.void = Z64, Z64
         self.sink: Sink | None = None
         #: Called for every change before the sink, and for this client's own transactions, which the sink does not
         #: get.
@@ -62,6 +60,9 @@ class Feed:
         self._held_tid: bytes | None = None
         self._own = Z64, 0  # the newest that `committed` took, and its era
         self._answered = Z64, 0  # likewise, that it was told of
+        # After a set-back: of the tids in (first, second], those that have not come anew are gone.
+        self._void = Z64, Z64
+        self._anew: set[bytes] = set()
         self._failures = 0  # in a row
         self._error: BaseException | None = None
         self._closed = False
@@ -76,6 +77,8 @@ class Feed:
     def accept(self, tid: bytes, oids: Sequence[bytes]) -> None:
         """Takes a change from any stream. One that another stream has brought before is ignored."""
         if tid > self.accepted:
+            if tid <= self._void[1]:
+                self._anew.add(tid)
             self._queue.append((tid, oids))
             self.accepted = tid
             if self._waiters or not self._held(tid, oids):  # `finish` may wait for its own
@@ -91,6 +94,8 @@ class Feed:
         """What is held was committed as `tid`, right behind `previous`. With nothing missing up to there, `finish`
         waits for no stream. `era`: `accepted_era` when it was sent."""
         self._answered = tid, era
+        if tid <= self._void[1] and era == self.accepted_era:
+            self._anew.add(tid)
         if self.newest >= previous:
             self._own = tid, era
 
@@ -102,10 +107,15 @@ class Feed:
     def set_back(self, tid: bytes) -> None:
         """The nodes were set back to `tid`: changes go on from there."""
         self._queue.append((tid, Break.SET_BACK))
-        self.void = tid, max(self.newest, self.void[1])
+        self._void, self._anew = (tid, max(self.newest, self._void[1])), set()
         self.accepted_era += 1
         self.accepted = tid
         self._wake.set()
+
+    def is_void(self, tid: bytes) -> bool:
+        """Whether a snapshot as of that tid may have shown what is gone since a set-back."""
+        kept, gone = self._void
+        return kept < tid <= gone and tid not in self._anew
 
     def last_transaction(self) -> bytes:
         """Delivers what has arrived: the newest tid whose invalidations are delivered."""
@@ -150,9 +160,9 @@ class Feed:
                 arrived = self.accepted >= tid or self._own == (tid, self.accepted_era)
                 if not arrived:
                     self.held = None
-                    arrived = self._wait(lambda: self.accepted >= tid or self._is_void(tid), timeout)
+                    arrived = self._wait(lambda: self.accepted >= tid or self._was_left(tid), timeout)
                     self._pump()
-                if self.accepted_era and self._is_void(tid):
+                if self.accepted_era and self._was_left(tid):
                     raise SetBack("the changes before it did not arrive: its nodes were set back, or left")
                 callback(tid)
                 if not arrived:
@@ -175,9 +185,10 @@ class Feed:
         finally:
             self.release()
 
-    def _is_void(self, tid: bytes) -> bool:
+    def _was_left(self, tid: bytes) -> bool:
+        """Whether the nodes that have answered with `tid` were set back to before it since, or left."""
         answered, era = self._answered
-        return answered == tid > self.void[0] and era != self.accepted_era
+        return answered == tid > self._void[0] and era != self.accepted_era
 
     def close(self) -> None:
         """Stops delivering, and wakes all waiting threads."""

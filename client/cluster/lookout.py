@@ -5,14 +5,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
 
 from ..flows.policy import Replica
 from ..flows.promotions import Site
 from ..flows.refusals import Random
+from .addresses import parse_address
 from .replica_stream import Connection, Dial
+
+#: Members that have left are dialled on; this bounds them.
+MOST_NODES = 16
 
 
 class OtherSite(NamedTuple):
@@ -36,10 +42,35 @@ class Lookout:
         self.other = other
         #: None: no node has answered yet.
         self.site: Site | None = None
-        self.connections = [Connection(Replica(each), self, random, loop, other.dial) for each in other.addresses]
+        self.has_transactions = False
+        self.connections: list[Connection] = []
+        self._random = random
+        self._loop = loop
         self._hello = hello
         self._changed = changed
         self._cluster_ids: dict[Connection, str] = {}
+
+    def start(self, known: Site | None = None) -> None:
+        """`known`: what the site has said before, for its members."""
+        for address in self.other.addresses:
+            self._dial(address)
+        if known is not None:
+            self._dial_members(known.leader)
+
+    def _dial(self, address: str) -> None:
+        self.connections.append(Connection(Replica(address), self, self._random, self._loop, self.other.dial))
+        self.connections[-1].start()
+
+    def _dial_members(self, leader: pb.Leader) -> None:
+        """The nodes that the user has named may be down when the site is promoted."""
+        for member in leader.members:
+            replicas = [each.replica for each in self.connections]
+            if any(each.connected and each.node_id == member.node_id for each in replicas):
+                continue
+            with suppress(ValueError):  # a node without an address
+                address = parse_address(member.address)
+                if len(replicas) < MOST_NODES and all(each.address != address for each in replicas):
+                    self._dial(address)
 
     @property
     def has_looked(self) -> bool:
@@ -54,6 +85,7 @@ class Lookout:
 
     def up(self, connection: Connection, welcome: pb.Welcome) -> None:
         self._cluster_ids[connection] = welcome.cluster_id
+        self.has_transactions = welcome.last_tid > Z64
         self._hear(Site(welcome.cluster_id, welcome.leader))
 
     def down(self, connection: Connection, error: BaseException | None) -> None:
@@ -65,4 +97,5 @@ class Lookout:
 
     def _hear(self, told: Site) -> None:
         self.site = told if self.site is None else self.site.or_newer(told)
+        self._dial_members(told.leader)
         self._changed()

@@ -31,7 +31,7 @@ from ..flows.cluster_errors import (
     WrongCluster,
 )
 from ..flows.policy import Broken, Call, Flow, Replica, Signal, Step
-from ..flows.promotions import Site, has_all, succeeds
+from ..flows.promotions import Site, has_all, is_stranger, succeeds
 from .addresses import parse_addresses
 from .client_metrics import Metrics, Standing
 from .feed import Feed
@@ -110,6 +110,8 @@ class Replicas:
         self._closed = False
         self._over: type[ClusterError] | None = None  # after `fail`: the error of every call, and its text
         self._why = ""
+        self._written: Site | None = None  # this site, when it last took writes and gave out oids
+        self._told_of_site = False
         self._came = Z64  # the newest tid when the client came to this site
         self._known_era = 0  # what was committed from this era of the feed on is known here by its id
         self._lookout = None if other is None else self._look_out(other)
@@ -120,14 +122,14 @@ class Replicas:
         """Dials all addresses, unless it was stopped already."""
         if self._closed:
             return
-        self._dial_all()
+        self._dial_all(None)
         self._check()
 
-    def _dial_all(self) -> None:
+    def _dial_all(self, left: Site | None) -> None:
         for address in self.addresses:
             self._connect(address)
-        for each in self._lookouts():
-            each.start()
+        if self._lookout is not None:
+            self._lookout.start(left)
 
     def reached(self) -> bool:
         """Whether a replica is connected. Raises the error of `fail`, or a refusal if all replicas refuse."""
@@ -218,6 +220,13 @@ class Replicas:
         """Whether the other site has answered or failed to, if there is one."""
         return self._lookout is None or self._lookout.has_looked
 
+    def of_other_site(self) -> str:
+        """Why the client is not there, as the end of a message."""
+        if self._lookout is None:
+            return ""
+        where = ",".join(self._lookout.other.addresses)
+        return f"; the other site, {where}, " + ("was not promoted" if self._lookout.site else "does not answer")
+
     def _heed_sites(self) -> None:
         """Goes over to the other site if that was promoted."""
         lookout = self._lookout
@@ -225,10 +234,26 @@ class Replicas:
             return
         # Until its own site has answered or failed to, a client cannot know which one was promoted last.
         is_early = self.site is None and not all(each.trouble for each in self.table.replicas.values())
-        if lookout.site is not None and not is_early and succeeds(lookout.site, self.site):
-            self._go_over(lookout.other, lookout.site)
-        else:
-            self._changed()
+        mine, theirs = self.site, lookout.site
+        if theirs is not None and not is_early:
+            if succeeds(theirs, mine) or (self._is_blank() and theirs.takes_writes and lookout.has_transactions):
+                self._go_over(lookout.other, theirs)
+                return
+            if (
+                mine is not None
+                and lookout.has_transactions
+                and is_stranger(theirs, mine)
+                and not self._told_of_site
+            ):
+                self._told_of_site = True
+                log.warning("%s has another database, and is never gone to", ",".join(lookout.other.addresses))
+        self._changed()
+
+    def _is_blank(self) -> bool:
+        """Whether a client that opens has reached an empty cluster: a site that is new, or stands in a lost
+        one's place, and is about to follow the other one."""
+        is_new = self.site is not None and not self.site.leader.HasField("standing")
+        return is_new and not self._started and self.applied() == Z64
 
     def _go_over(self, other: OtherSite, theirs: Site) -> None:
         mine, left = self.site, OtherSite(self.addresses, self._surroundings.dial)
@@ -239,21 +264,20 @@ class Replicas:
             state.clear()
         self.table.forget_leader()
         self.addresses, self._surroundings = other.addresses, replace(self._surroundings, dial=other.dial)
-        self.site = theirs
         if mine is not None:  # else a cache file's history is to be judged by the nodes
             self.cluster_id, self.history = theirs.cluster_id, theirs.leader.history
         where, has_ids = ",".join(other.addresses), theirs.lineage.without_ids <= self._came
-        if mine is not None and self._started and not (has_ids and has_all(theirs, mine)):
+        if mine is not None and self._started and not (has_ids and has_all(theirs, self._written or mine)):
             common, seen = theirs.standing.common, self._feed.newest
             gone = f"; it lacks what was seen after that, up to {seen.hex()}" if seen > common else ""
             log.warning("going over to %s, which has taken over at transaction %s%s", where, common.hex(), gone)
             self._set_back(common, has_ids=has_ids)
         else:
-            log.log(
-                logging.WARNING if self._started else logging.INFO, "going over to %s, which is written to", where
-            )
+            log.log(logging.WARNING if self._started else logging.INFO, "going over to %s, to write there", where)
+        self.site = self._written = theirs
         self._lookout, self._came = self._look_out(left), self._feed.newest
-        self._dial_all()
+        self._dial_all(mine)
+        self._dial_members(theirs.leader)  # the nodes that were named may be down
         self._tell_all()
 
     # ---- what connections tell ------------------------------------------------------------------------
@@ -314,6 +338,8 @@ class Replicas:
     def _hear_of_site(self, leader: pb.Leader) -> None:
         told = Site(self.cluster_id, leader)
         self.site = told if self.site is None else self.site.or_newer(told)
+        if self.site.takes_writes:
+            self._written = self.site
         self._heed_sites()
 
     def _awaited(self, connection: Connection) -> bool:
@@ -432,6 +458,16 @@ class Replicas:
         self.limits.level = max(self.limits.level, leader.level)
         if told_by == leader.node_id and leader.members:
             self._drop_strangers({member.address for member in leader.members})
+        self._dial_members(leader)
+        before = self.table.leader_id
+        changed = self.table.learn_leader(leader)
+        if changed:
+            self._metrics.leader.set(self.table.leader_id)
+            if self.table.leader_id and before != self.table.leader_id and self._started:
+                self._metrics.failovers.inc()
+        return changed or rose
+
+    def _dial_members(self, leader: pb.Leader) -> None:
         # A member that is not connected may have a new address.
         known = {replica.node_id for replica in self.table.connected()}
         for member in leader.members:
@@ -443,13 +479,6 @@ class Replicas:
                     continue
                 if address not in self.connections and not self._closed:
                     self._connect(address)
-        before = self.table.leader_id
-        changed = self.table.learn_leader(leader)
-        if changed:
-            self._metrics.leader.set(self.table.leader_id)
-            if self.table.leader_id and before != self.table.leader_id and self._started:
-                self._metrics.failovers.inc()
-        return changed or rose
 
     def _drop_strangers(self, members: set[str]) -> None:
         """Closes the streams to addresses that are no member's any more, except those that the user named."""

@@ -60,6 +60,12 @@ def succeeds(theirs: Site, mine: Site | None) -> bool:
     return theirs.lineage.promoted > mine.lineage.promoted
 
 
+def is_stranger(theirs: Site, mine: Site) -> bool:
+    """Whether both are sites of a database, and not of the same."""
+    is_known = bool(mine.lineage.origin if mine.standing.following else mine.names)
+    return is_known and bool(theirs.names) and not theirs.names & mine.names
+
+
 def has_all(theirs: Site, mine: Site) -> bool:
     """Of a site that `succeeds`: whether all that a client has got from `mine`, oids too, holds there."""
     if mine.standing.following:

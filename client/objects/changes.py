@@ -67,6 +67,7 @@ class Changes:
                 )
         # Known before the storage begins: whatever comes in between, `abort` lets others commit again.
         self._data = TransactionMetaData(transaction.user, transaction.description, transaction.extension)
+        self._connection.snapshot.check()
         self._connection.snapshot.storage.tpc_begin(self._data)
 
     @explained

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 from weakref import ref
 
@@ -139,6 +140,9 @@ class Snapshot:
         tid: bytes = self.storage.tpc_finish(transaction)
         return tid
 
+    def check(self) -> None:
+        """Before a commit. ReadConflictError: what the snapshot has shown is gone."""
+
     def release(self) -> None:
         """The snapshot is not used again."""
 
@@ -199,6 +203,11 @@ class _Told(Snapshot):
         if self._reads_many:
             self._expected |= self.storage.load_all_here(oids, self.before)
         self.prefetch(oids)
+
+    def check(self) -> None:
+        if self._changes is None:  # the storage may have been set back: then it refuses to load from that moment
+            with suppress(POSException.POSKeyError):
+                self._load(Z64, self.before)
 
     def commit(self, transaction: Any, oids: Collection[bytes]) -> tuple[bytes, Sequence[bytes]] | None:
         if self._commit is None:

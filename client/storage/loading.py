@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from itertools import islice
@@ -12,13 +11,13 @@ from raftstorage.proto.tids import Z64, after, preceding
 
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
-from ..cluster.replicas import SET_BACK
 from ..flows.cluster_errors import ClusterError, RequestRefused
 from ..interrupted import refuse_in_zodb
 from ..zodb import POSException
 from .ahead import ReadAhead
 from .errors import as_zodb, in_zodb
 from .reader_at import MANY
+from .void_snapshots import refuse_load
 
 #: All loads of a transaction ask for the state before the same tid.
 _preceding = lru_cache(128)(preceding)
@@ -32,7 +31,6 @@ class Loading:
     cache: RecordCache
     _ahead: ReadAhead | None  # None: each load has its answer in this process
     _packed_away: Callable[[bytes], None]
-    _begun_in: threading.local
 
     def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
         """The newest revision before `tid`: (data, serial, next serial or None). None: the object is newer, or
@@ -44,7 +42,7 @@ class Loading:
         before, clamped = self._until(tid)
         cluster = self.cluster
         if cluster.feed.accepted_era:
-            self._refuse_void(oid, tid)
+            refuse_load(cluster.feed, oid, tid)
         if cluster.reads_here and (found := cluster.load_here(oid, before)) is not None:
             self.cache.misses += 1
             data, serial, later = found
@@ -68,7 +66,7 @@ class Loading:
             refuse_in_zodb(error)
             raise
         if cluster.feed.accepted_era:
-            self._refuse_void(oid, tid)
+            refuse_load(cluster.feed, oid, tid)
         if not record.serial:
             if oid == Z64:  # `ZODB.DB` makes a root then, and the commit finds that another process has done so
                 raise POSException.POSKeyError(oid)
@@ -82,15 +80,6 @@ class Loading:
         if clamped:
             later = None  # the next revision is after lastTransaction()
         return data, record.serial, later
-
-    def _refuse_void(self, oid: bytes, before: bytes) -> None:
-        """ReadConflictError: this thread's transaction reads a moment that is gone since it began."""
-        feed = self.cluster.feed
-        kept, gone = feed.void
-        if kept < _preceding(before) <= gone and getattr(self._begun_in, "era", feed.era) != feed.accepted_era:
-            error = POSException.ReadConflictError(SET_BACK, oid=oid)
-            refuse_in_zodb(error)
-            raise error
 
     def _ask(self, oid: bytes, before: bytes) -> tuple[pb.Record, bytes]:
         """The newest revision before `before`, and the tid as of which it is. POSKeyError; RequestRefused:
@@ -148,7 +137,9 @@ class Loading:
     def load_all_here(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
         """Data and serials of the newest revisions before `tid`, of those objects that this process reads itself.
         `loadBefore` is to be asked for the others."""
-        found = self.cluster.load_all_here(oids, self._until(tid)[0]) if self.cluster.reads_here else {}
+        if not self.cluster.reads_here or self.cluster.feed.is_void(_preceding(tid)):
+            return {}
+        found = self.cluster.load_all_here(oids, self._until(tid)[0])
         self.cache.misses += len(found)
         return found
 

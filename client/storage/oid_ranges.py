@@ -24,6 +24,7 @@ class Oids:
         #: The next new oid, if it is below `_end`.
         self.next = self._end = _NONE
         self._size = FIRST_RANGE
+        self._least = 0  # open transactions may have oids below it, which nodes that were set back give out again
 
     def changed(self, oids: Iterable[bytes]) -> None:
         """A transaction has changed `oids`, and one of them is not below `next`. Those in the current range were
@@ -40,16 +41,18 @@ class Oids:
     def forget(self) -> None:
         """The nodes were set back, and may allocate this range again: drops it."""
         with self._lock:
+            if self.next != _NONE:
+                self._least = self.next
             self.next = self._end = _NONE
 
     def new(self) -> bytes:
         """A new, unique oid. Raises the cluster layer's errors."""
         with self._lock:
-            if self.next == self._end:
+            while self.next == self._end:
                 event, _ = self._cluster.lead(Call("allocate_oids", pb.AllocateOids(count=self._size)))
                 first = int.from_bytes(event.oids.first)
                 self._end = first + event.oids.count  # before `next`, as `changed` looks without the lock
-                self.next = first
+                self.next = min(max(first, self._least), self._end)
                 self._size = min(LARGEST_RANGE, self._size * 2)
             oid = self.next
             self.next += 1

@@ -49,6 +49,7 @@ from .packing import Packing
 from .same_cluster import LISTED_REFERENCE, mark_others, refuse_same_cluster
 from .tpc import Begun, Phase, Voted
 from .undo_log import Undoing
+from .void_snapshots import refuse_commit
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
@@ -354,6 +355,8 @@ class ClientStorage(
         if getattr(self._begun_in, "era", era) != era:  # once: the next transaction reads what is there now
             self._begun_in.era = era
             raise POSException.ReadConflictError(SET_BACK)
+        if era:
+            refuse_commit(self.cluster.feed)
         if not self._is_checked:  # registerDB was not called, but on a wrapper such as DemoStorage: look now
             refuse_same_cluster(self)
             self._is_checked = True

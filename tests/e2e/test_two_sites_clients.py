@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,11 +16,14 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ChangesLost, ClientDisconnected, ClientStorage, CommitOutcomeUnknown
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.standing import stand
 from raftstorage.client.sites.follower import Follower, tell_left
 from raftstorage.client.sites.takeover import new_takeover, open_alone, take_over
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import after, timestamp_tid
 from transaction import TransactionManager
+from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError, ReadOnlyError
 from ZODB.utils import z64
 
@@ -116,19 +120,22 @@ def test_a_site_that_is_silent_or_dead_moves_nobody(sites: Sites) -> None:
     sites.first.line.cut()
     with pytest.raises(ClientDisconnected):
         commit(storage, {z64: (serial, b"2")})
-    with pytest.raises(ClientDisconnected):
+    with pytest.raises(ClientDisconnected, match=f"{sites.second.addresses}, was not promoted"):
         sites.storage(wait_timeout=1.0)
     assert not sites.is_at_second(storage)
 
 
 def test_another_database_that_was_promoted_moves_nobody(
-    sites: Sites, start_cluster: Callable[..., LocalCluster]
+    sites: Sites, start_cluster: Callable[..., LocalCluster], caplog: pytest.LogCaptureFixture
 ) -> None:
+    commit(sites.storage(), {z64: (z64, b"theirs")})
     sites.change()
     stranger = start_cluster(nodes=1)
-    storage = ClientStorage(stranger.addresses, other_site=sites.second.addresses)
-    assert commit(storage, {z64: (z64, b"1")}) == stranger.status(0).last_tid
-    storage.close()
+    with closing(ClientStorage(stranger.addresses)) as storage:
+        serial = commit(storage, {z64: (z64, b"1")})
+    with closing(ClientStorage(stranger.addresses, other_site=sites.second.addresses)) as storage:
+        assert commit(storage, {z64: (serial, b"2")}) == stranger.status(0).last_tid
+    assert "has another database" in caplog.text
 
 
 @pytest.mark.parametrize("reverse", [False, True])
@@ -197,6 +204,82 @@ def test_a_feed_of_changes_goes_on_or_says_that_it_cannot(
         else:
             with pytest.raises(ChangesLost, match="there is no transaction"):
                 next(feed)
+
+
+@pytest.mark.parametrize("loads", [True, False])
+@pytest.mark.parametrize("database", [ZODB.DB, open_database])
+def test_a_transaction_that_has_seen_what_is_gone_neither_loads_nor_commits(
+    sites: Sites, database: Callable[..., Any], loads: bool, wait_for: Callable[..., Any]
+) -> None:
+    """Though nobody has begun it, and its thread has run another one since. The next one works at once, also where
+    the new site's tids lie among those that are gone."""
+    db = database(sites.storage())
+    with db.transaction() as connection:
+        connection.root().update(orders=PersistentMapping(), unread=PersistentMapping())
+    sites.bring()
+    moment = time.time()
+    with db.transaction() as connection:
+        connection.root()["ann"] = PersistentMapping()
+    manager = TransactionManager()
+    root = (db.open if database is ZODB.DB else db.connect)(manager).root()
+    root["orders"]["first"] = root["ann"]
+    root["unread"]._p_deactivate()
+    sites.force()
+    wait_for(lambda: db.storage.cluster.feed.era == 1, "the client to go over")
+    early = timestamp_tid(moment)
+    with closing(ClientStorage(sites.second.addresses)) as other:
+        other.tpc_begin(restored := TransactionMetaData(), early)
+        other.tpc_vote(restored)
+        other.tpc_finish(restored)
+    wait_for(lambda: db.storage.lastTransaction() == early, "that transaction")
+    with db.transaction() as connection:
+        assert "ann" not in connection.root()
+    with pytest.raises(ReadConflictError, match="another site has taken over"):
+        len(root["unread"]) if loads else manager.commit()
+    manager.abort()
+    root["orders"]["first"] = len(root["unread"])
+    manager.commit()
+    past = db.open(TransactionManager(), at=after(early)) if database is ZODB.DB else db.at(after(early))
+    assert "ann" not in past.root()
+
+
+def test_no_oid_is_given_out_twice_over_a_forced_promotion(sites: Sites, wait_for: Callable[..., Any]) -> None:
+    """The client hears of it when the old site follows the new one already."""
+    storage = sites.storage()
+    oids = [storage.new_oid() for _ in range(100)]
+    heed, replicas = storage.cluster._replicas._heed_sites, storage.cluster._replicas
+    lookout, replicas._lookout = replicas._lookout, None
+    sites.force()
+    tell_left(sites.there, sites.here, stand(sites.here))
+    Follower(sites.here, sites.there, sites.second.addresses).begin()
+    wait_for(lambda: storage.cluster.site.standing.following, "the client to hear that")
+    replicas._lookout = lookout
+    run_in_loop(heed)
+    wait_for(lambda: storage.cluster.feed.era == 1, "the client to drop its oids")
+    oids += [storage.new_oid() for _ in range(100)]
+    assert len(set(oids)) == len(oids)
+
+
+def test_an_empty_cluster_in_the_lost_sites_place_is_passed_over(sites: Sites) -> None:
+    commit(sites.storage(), {z64: (z64, b"1")})
+    sites.bring()
+    sites.force()
+    sites.first.burn()
+    sites.first.start_all()
+    assert sites.storage().load(z64)[0] == b"1"
+
+
+def test_the_node_that_was_named_of_the_other_site_is_down(
+    start_cluster: Callable[..., LocalCluster], wait_for: Callable[..., Any]
+) -> None:
+    first, second = start_cluster(nodes=1), start_cluster(nodes=3)
+    with ExitStack() as close:
+        storage = close.enter_context(closing(ClientStorage(first.addresses, other_site=second.address(0))))
+        there, here = (close.enter_context(closing(ClientStorage(each.addresses))) for each in (first, second))
+        serial = commit(storage, {z64: (z64, b"1")})
+        second.kill(0)
+        take_over(there.cluster, here.cluster, first.addresses, new_takeover())
+        assert commit(storage, {z64: (serial, b"2")}) == here.cluster.read_point()
 
 
 def test_clients_go_back_to_a_site_that_is_opened_again(sites: Sites, wait_for: Callable[..., Any]) -> None:
