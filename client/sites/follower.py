@@ -78,6 +78,9 @@ class Follower:
         self._standing = standing = stand(here, pb.Stand(follow=follow))
         self._last, self._packs, self._whole_from = last, standing.packs, standing.whole_from
         site.tell(self._name, last, is_whole=False)  # packs wait from now on
+        if not standing.packs and b"" < (packed := site.packed()) <= last:
+            # An undo here must not bring back a reference to what that pack has removed there.
+            self.stand(pb.Stand(pack=pb.PackEvent(after=last, tid=packed, last=True)))
 
     def bring(self, *, everything: bool = False) -> bytes:
         """What was committed, and has been heard of, before this call; the newest tid that is here. `everything`:

@@ -17,7 +17,7 @@ from ..cluster import Cluster
 from ..cluster.blob_files import download
 from ..cluster.standing import StandingRefused
 from ..cluster.subscriptions import subscribe, tried
-from ..storage.reader_at import transaction_pages
+from ..storage.reader_at import Reader, transaction_pages
 from .site_news import News, news
 
 #: How often the site hears that the copy can be opened: it is open.
@@ -43,6 +43,10 @@ class Source(ABC):
     @abstractmethod
     def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
         """StandingRefused: a cluster that stands so is no moment of this site's past."""
+
+    def packed(self) -> bytes:
+        """How far the site is packed, if `news` may not tell of that; else empty."""
+        return b""
 
     @abstractmethod
     def point(self, *, asks: bool) -> tuple[bytes, float]:
@@ -102,6 +106,9 @@ class LiveSite(Source):
                     "copy. Follow it with an empty cluster, and keep this one until nobody misses what it has"
                 )
         self._era = era
+
+    def packed(self) -> bytes:
+        return Reader(self.cluster, self.cluster.read_point()).packed()
 
     def point(self, *, asks: bool) -> tuple[bytes, float]:
         now = time.time()

@@ -191,3 +191,13 @@ def test_the_command_does_not_call_a_promotion_undone_that_is_done(
     with nullcontext() if is_own else pytest.raises(CommandError, match="another command"):
         _take_over(here, lambda: site, "there:1", without_answer=False, gone=False)
     assert ("takes writes, with all" in capsys.readouterr().out) == is_own
+
+
+def test_a_pack_before_the_old_site_follows_takes_effect_there(sites: Sites, storages: Storages) -> None:
+    """No event tells of it."""
+    (site, here), (there, new) = sites, storages
+    last = commit(there, {z64: (commit(there, {z64: (z64, b"1")}), b"2")})
+    take_over(site, here, "there:1", new_takeover())
+    new.pack(None, None, gc=False)
+    Follower(here, site, "here:1").begin()
+    assert there.lastPack() == last
