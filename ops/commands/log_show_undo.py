@@ -47,8 +47,12 @@ def log(
         if follower is not None:
             before = reversed([each for each in found if each.tid <= follower.begins_behind])
             found = itertools.chain(before, follower.follow(wanted))
+        shown = 0
         for each in found:
             echo(json.dumps(module.as_json(each)) if as_json else module.line(each))
+            shown += 1
+        if since and shown == count:
+            echo(f"these are the newest {count}, and there may be more since then: -n 0 shows all", err=True)
 
 
 @guard

@@ -85,6 +85,12 @@ def copy(
         )
     if outcome.had != Z64:
         _check_common(source, target, outcome.had, current_only, same_database)
+    if outcome.had != Z64 and since == Z64 and not current_only and _lacks_beginning(source, target, outcome.had):
+        raise CommandError(
+            f"{target.name} lacks the first transactions of {source.name}, as an export with --since or --current "
+            "does: go on with that option, or name a new file. Nothing was written",
+            2,
+        )
     start = max(after(outcome.had), since)
     with _writing():
         if start <= outcome.last:
@@ -186,6 +192,13 @@ class _Checked:
         copied.blobs += counts.blobs
         copied.bytes += counts.bytes
         return counts.bytes
+
+
+def _lacks_beginning(source: Place, target: Place, had: bytes) -> bool:
+    """Whether the target begins later than the source, and no pack is why."""
+    mine, theirs = (next(place.transactions(Z64, had), None) for place in (source, target))
+    is_later = mine is not None and theirs is not None and mine.tid < theirs.tid
+    return is_later and target.keeps_history and target.packed() == Z64
 
 
 def _check_common(source: Place, target: Place, had: bytes, current_only: bool, same_database: bool) -> None:

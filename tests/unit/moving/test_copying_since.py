@@ -37,6 +37,7 @@ def test_just_these_with_their_blobs_and_what_an_undo_brought_back(tmp_path: Pat
     assert export(after(common)) == 0
     own += change("later", "and later")
     assert export(own[-1]) == 2, "it would have a gap"
+    assert export(bytes(8)) == 2, "it would pass for a whole database"
     assert export(after(common)) == 0
     with closing(FileStorage(str(file), read_only=True, blob_dir=blobs)) as only:
         found = {each.tid: list(each) for each in only.iterator()}
