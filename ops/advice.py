@@ -10,6 +10,7 @@ from raftstorage.proto.reports.diagnosis import Finding, diagnose
 from raftstorage.proto.reports.overview import span
 from raftstorage.proto.reports.statuses import NodeStatus, leader_of
 from raftstorage.proto.tids import Z64, seconds_of
+from raftstorage.proto.words.names import SITE_COPY
 from rich.console import Console
 
 __all__ = ["Finding", "diagnose", "show_findings"]
@@ -43,7 +44,7 @@ def _site(followed: Followed, now: float) -> str:
     if followed.untold:
         return f"has taken over from {followed.site}, which does not know yet"
     if followed.stopped:
-        return f"has stopped, and can only be read: {followed.site} has taken over"
+        return f"has stopped, and can only be read: writes go to {followed.site}"
     text = f"follows {followed.site}, and can only be read"
     if not followed.complete:
         return f"{text}; it is being filled"
@@ -54,7 +55,7 @@ def _site(followed: Followed, now: float) -> str:
 def _copy(copy: Copy, now: float) -> str:
     """A line of a copy that is kept elsewhere."""
     parts = [f"copy {copy.name}: {span(now - copy.complete)} old" if any(copy.tid) else f"copy {copy.name}: begun"]
-    if copy.tried:
+    if copy.tried and not copy.name.startswith(SITE_COPY):  # a site is open all the time
         how = "could not be restored" if copy.problem else f"restored in {span(copy.seconds)}"
         parts.append(f"{how} on {_day(copy.tried)}")
     if copy.awaited:

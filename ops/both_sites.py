@@ -19,12 +19,12 @@ _URI = "raftstorage://"
 
 def named(site: str) -> str:
     """A site's addresses, or "backup:" and a place that means the same in any directory. Also of a cluster's URI,
-    and of a bucket's URL. ValueError, BackupError."""
+    of a bucket's URL, and of a path. ValueError, BackupError."""
     if site.startswith(_URI):
         if "?" in site:
             raise ValueError(f"{site}: a site is named by its addresses alone, without options")
         site = site.removeprefix(_URI).removesuffix("/")
-    elif site.startswith(BACKUP) or "://" in site:
+    elif site.startswith((BACKUP, "/", "./", "../", "~")) or "://" in site:
         from raftstorage.client.backup.stores import open_store
 
         place = site.removeprefix(BACKUP)

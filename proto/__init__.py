@@ -29,6 +29,9 @@ SITES_LEVEL = 9
 #: From this level on clients can go over to a site that has taken over, and a cluster can follow a backup.
 LINEAGE_LEVEL = 10
 
+#: Characters that a cluster keeps of why nothing is brought from the site that it follows.
+MOST_TROUBLE = 1000
+
 #: Longest user, description and extension of a transaction: a Data.fs has no room for more.
 TEXT_BYTES = 65_535
 

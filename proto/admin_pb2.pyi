@@ -97,7 +97,7 @@ class StatusReply(_message.Message):
     def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ...) -> None: ...
 
 class Followed(_message.Message):
-    __slots__ = ("site", "complete", "behind", "whole_from", "stopped", "common", "untold")
+    __slots__ = ("site", "complete", "behind", "whole_from", "stopped", "common", "untold", "trouble")
     SITE_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,7 @@ class Followed(_message.Message):
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     UNTOLD_FIELD_NUMBER: _ClassVar[int]
+    TROUBLE_FIELD_NUMBER: _ClassVar[int]
     site: str
     complete: float
     behind: int
@@ -112,7 +113,8 @@ class Followed(_message.Message):
     stopped: bool
     common: bytes
     untold: bool
-    def __init__(self, site: _Optional[str] = ..., complete: _Optional[float] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., stopped: _Optional[bool] = ..., common: _Optional[bytes] = ..., untold: _Optional[bool] = ...) -> None: ...
+    trouble: str
+    def __init__(self, site: _Optional[str] = ..., complete: _Optional[float] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., stopped: _Optional[bool] = ..., common: _Optional[bytes] = ..., untold: _Optional[bool] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class Copy(_message.Message):
     __slots__ = ("name", "tid", "complete", "tried", "seconds", "problem", "awaited", "incomplete")

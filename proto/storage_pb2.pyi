@@ -724,33 +724,33 @@ class Stop(_message.Message):
     def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ..., promoted: _Optional[int] = ..., packs: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("following", "site", "history", "origin", "promoted", "with_ids")
+    __slots__ = ("following", "site", "history", "origin", "promoted")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     SITE_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
-    WITH_IDS_FIELD_NUMBER: _ClassVar[int]
     following: bytes
     site: str
     history: str
     origin: str
     promoted: int
-    with_ids: bool
-    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ..., with_ids: _Optional[bool] = ...) -> None: ...
+    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ...) -> None: ...
 
 class Reached(_message.Message):
-    __slots__ = ("complete", "behind", "whole_from")
+    __slots__ = ("complete", "behind", "whole_from", "trouble")
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FROM_FIELD_NUMBER: _ClassVar[int]
+    TROUBLE_FIELD_NUMBER: _ClassVar[int]
     complete: int
     behind: int
     whole_from: bytes
-    def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ...) -> None: ...
+    trouble: str
+    def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage")
+    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage", "trouble")
     SITE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -763,6 +763,7 @@ class Standing(_message.Message):
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     COMMON_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    TROUBLE_FIELD_NUMBER: _ClassVar[int]
     site: str
     following: bytes
     history: str
@@ -775,25 +776,24 @@ class Standing(_message.Message):
     takeover: bytes
     common: bytes
     lineage: Lineage
-    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ...) -> None: ...
+    trouble: str
+    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class Lineage(_message.Message):
-    __slots__ = ("origin", "promoted", "other", "whole", "oids", "with_ids", "without_ids")
+    __slots__ = ("origin", "promoted", "other", "whole", "oids", "without_ids")
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
     OTHER_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FIELD_NUMBER: _ClassVar[int]
     OIDS_FIELD_NUMBER: _ClassVar[int]
-    WITH_IDS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_IDS_FIELD_NUMBER: _ClassVar[int]
     origin: str
     promoted: int
     other: int
     whole: bool
     oids: int
-    with_ids: bool
     without_ids: bytes
-    def __init__(self, origin: _Optional[str] = ..., promoted: _Optional[int] = ..., other: _Optional[int] = ..., whole: _Optional[bool] = ..., oids: _Optional[int] = ..., with_ids: _Optional[bool] = ..., without_ids: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, origin: _Optional[str] = ..., promoted: _Optional[int] = ..., other: _Optional[int] = ..., whole: _Optional[bool] = ..., oids: _Optional[int] = ..., without_ids: _Optional[bytes] = ...) -> None: ...
 
 class BlobChunk(_message.Message):
     __slots__ = ("upload_id", "offset", "data", "crc32c")
@@ -852,7 +852,7 @@ class BlobData(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., size: _Optional[int] = ..., crc32c: _Optional[int] = ...) -> None: ...
 
 class Transaction(_message.Message):
-    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following")
+    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following", "own_id")
     USER_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     EXTENSION_FIELD_NUMBER: _ClassVar[int]
@@ -861,6 +861,7 @@ class Transaction(_message.Message):
     TID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
+    OWN_ID_FIELD_NUMBER: _ClassVar[int]
     user: bytes
     description: bytes
     extension: bytes
@@ -869,7 +870,8 @@ class Transaction(_message.Message):
     tid: bytes
     status: bytes
     following: bytes
-    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ...) -> None: ...
+    own_id: bool
+    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ..., own_id: _Optional[bool] = ...) -> None: ...
 
 class NewRecord(_message.Message):
     __slots__ = ("oid", "base_serial", "data", "no_data", "data_tid", "more", "blob")

@@ -93,7 +93,8 @@ class Manifest:
     """`backup`: a name of its own. `history`: of the database, which another database does not have. `checked`:
     the time of the newest word from the database: up to then nothing is missing. `packed`: the newest pack that
     the database had told of. `pruned`: when moments were last forgotten. `packs`: the number of
-    the newest pack that the segments tell of."""
+    the newest pack that the segments tell of. `origin`: what all sites of the database call it; empty: an earlier
+    release has written this."""
 
     backup: str
     number: int = 0
@@ -103,6 +104,7 @@ class Manifest:
     packed: bytes = Z64
     pruned: float = 0.0
     packs: int = 0
+    origin: str = ""
 
     @property
     def last(self) -> bytes:
@@ -447,7 +449,7 @@ def _read(name: str, store: Store) -> Manifest:
     total = _SUM.fullmatch(data, max(end, 0))
     if total is None or hashlib.sha256(data[:end]).hexdigest().encode() != total[1]:
         raise BackupError(f"{store.name}/{name} is damaged: remove it, and the one before counts")
-    told = json.loads(data)
+    told = {"origin": ""} | json.loads(data)
     if told["format"] > FORMAT:
         raise BackupError(f"{store.name}/{name}: a newer release has made this backup, of format {told['format']}")
     if _name(told["number"]) != name:

@@ -236,6 +236,7 @@ class _Run:
             return replace(
                 old,
                 history=history,
+                origin=self._cluster.site.origin,
                 checked=max(old.checked, self._asked) if part.last == self._point else old.checked,
                 parts=[*old.parts, part],
                 packed=max(old.packed, self._packed),

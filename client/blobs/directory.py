@@ -337,7 +337,9 @@ def _claim(base: Path, cluster_id: str, histories: Collection[str], workshop: Un
     theirs = _write_once(base / CLUSTER_MARKER, cluster_id, workshop)
     marker = base / HISTORY_MARKER
     if theirs != cluster_id and not (marker.exists() and marker.read_text().strip() in histories):
-        raise WrongCluster(f"the blob directory {base} has blobs of cluster {theirs}, not of {cluster_id}")
+        raise WrongCluster(
+            f"the blob directory {base} has blobs of cluster {theirs}, not of {cluster_id}: give an empty one"
+        )
 
 
 def _write_once(path: Path, text: str, workshop: UnfinishedBlobs) -> str:

@@ -37,8 +37,8 @@ class BackedUp(Source):
         return self._archive
 
     def described(self, standing: pb.Standing) -> pb.Follow:
-        history, known = self._opened().manifest.history, standing.lineage
-        return pb.Follow(history=history, origin=known.origin or history, promoted=known.other)
+        manifest, known = self._opened().manifest, standing.lineage
+        return pb.Follow(history=manifest.history, origin=manifest.origin or known.origin, promoted=known.other)
 
     def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
         self._archive = None  # another backup of the same database may have been begun there
@@ -90,7 +90,7 @@ class BackedUp(Source):
 
     def behind(self, last: bytes) -> int:
         count = 0
-        while last < self._opened().manifest.last:
+        while self._archive is not None and last < self._archive.manifest.last:
             part = self._next_part(last)
             count, last = count + part.transactions, part.last
         return count

@@ -7,10 +7,13 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, suppress
 
+from raftstorage.proto import LINEAGE_LEVEL, MOST_TROUBLE
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.words.names import time_of
+from raftstorage.proto.words.names import SITE_COPY, is_backup, time_of
+from raftstorage.proto.words.texts import plain
 
 from ..cluster import Cluster
 from ..cluster.standing import StandingRefused, stand
@@ -36,20 +39,25 @@ SILENT_SECONDS = 15.0
 LOOK_SECONDS = 1.0
 DELIVERY_SECONDS = 60.0
 
+Reach = Callable[[str], AbstractContextManager[Cluster]]
+
 
 class Follower:
     """Reads in `site`, and writes `here`. `where`: the site's addresses, for users who want to write; or its
     backup's place.
 
     `beside`: a node's address. While another node leads, the program beside that one does the work. Empty: this
-    one always does.
+    one always does. `reach`: connects to nodes, to tell them of a promotion where their backup was followed.
     """
 
-    def __init__(self, site: Cluster | Source, here: Cluster, where: str, beside: str = "") -> None:
+    def __init__(
+        self, site: Cluster | Source, here: Cluster, where: str, beside: str = "", reach: Reach | None = None
+    ) -> None:
         self._site = site if isinstance(site, Source) else LiveSite(site)
         self._here = here
         self._where = where
         self._beside = beside
+        self._reach = reach
         self._name = ""
         self._standing = pb.Standing()  # at the begin
         self._described = pb.Follow()  # the site, as the cluster was told
@@ -67,11 +75,14 @@ class Follower:
         if standing.takeover and not (standing.following or standing.stopped):
             if standing.site and isinstance(site, LiveSite):
                 tell_left(site.cluster, here, standing)
+            elif standing.site and self._reach is not None and not is_backup(standing.site):
+                with self._reach(standing.site) as cluster:
+                    tell_left(cluster, here, standing)
             raise StandingRefused("this cluster takes writes, and follows no other")
         last = here.read_point()
         may_follow = standing.following or (standing.stopped and last <= standing.common)
         site.check(standing, last if may_follow else Z64, self._where)
-        self._name = f"site {here.cluster_id[:8]}"
+        self._name = copy_name(here)
         self._described = site.described(standing)
         follow = pb.Follow(following=os.urandom(16), site=self._where)
         follow.MergeFrom(self._described)
@@ -116,12 +127,14 @@ class Follower:
         return run
 
     def _tell(self, complete: float) -> None:
-        self._reached(complete=int(complete * 1000), behind=self._site.behind(self._last))
+        self._reached(
+            complete=int(complete * 1000), behind=self._site.behind(self._last), trouble=self._site.trouble()
+        )
         self._site.tell(self._name, self._last, is_whole=bool(complete))
         self._told = time.monotonic()
 
-    def _reached(self, complete: int = 0, behind: int = 0, whole_from: bytes = b"") -> None:
-        news = pb.Reached(complete=complete, behind=behind, whole_from=whole_from)
+    def _reached(self, complete: int = 0, behind: int = 0, whole_from: bytes = b"", trouble: str = "") -> None:
+        news = pb.Reached(complete=complete, behind=behind, whole_from=whole_from, trouble=trouble)
         self.stand(pb.Stand(reached=news))
 
     def stand(self, news: pb.Stand) -> None:
@@ -139,7 +152,7 @@ class Follower:
                     begins = True
                     time.sleep(LOOK_SECONDS)
                     continue
-                if begins or self._site.described(self._standing) != self._described:
+                if begins or self._is_outdated():
                     self.begin()
                     begins = False
                 self._news.clear()
@@ -147,6 +160,10 @@ class Follower:
             except Exception as error:
                 if str(error) != trouble:
                     log.warning("nothing is brought here: %s", error, exc_info=not isinstance(error, EXPECTED))
+                    with suppress(*EXPECTED):  # for `status`; the cluster may be what does not answer
+                        self._reached(
+                            behind=self._site.behind(self._last), trouble=plain(str(error), MOST_TROUBLE)
+                        )
                 trouble, begins = str(error), True
                 time.sleep(pause)
                 pause = min(2 * pause, AT_MOST)
@@ -156,6 +173,12 @@ class Follower:
             trouble, pause = "", AT_FIRST
             self._news.wait(self._site.look_seconds or TELL_SECONDS)
             time.sleep(GATHER_SECONDS)
+
+    def _is_outdated(self) -> bool:
+        """Whether the cluster is to be told of the site anew: that has changed, or an upgrade has made room for
+        its lineage."""
+        lacks = self._here.limits.level >= LINEAGE_LEVEL and not self._standing.HasField("lineage")
+        return lacks or self._site.described(self._standing) != self._described
 
     def _is_due(self) -> bool:
         """Whether this program is to bring what is new."""
@@ -167,9 +190,23 @@ class Follower:
         return since - self._silence[1] > SILENT_SECONDS
 
 
+def reserve(here: Cluster, where: str) -> None:
+    """Has a new cluster take no writes while its site is not reached yet: after one it could never follow."""
+    if here.reaches(LINEAGE_LEVEL) and not here.site.leader.HasField("standing") and here.read_point() == Z64:
+        with suppress(StandingRefused):  # `Follower.begin` says why
+            stand(here, pb.Stand(follow=pb.Follow(following=os.urandom(16), site=where)))
+
+
+def copy_name(here: Cluster) -> str:
+    """What the site calls the cluster that follows it."""
+    return f"{SITE_COPY}{here.cluster_id[:8]}"
+
+
 def tell_left(site: Cluster, here: Cluster, standing: pb.Standing) -> None:
     """Has a site stop that `here` has taken over from without its answer. StandingRefused: as when somebody has
     opened it again, or another database is at its addresses."""
+    if site.cluster_id == here.cluster_id:
+        raise StandingRefused(f"{','.join(site.addresses)} is this cluster, and not the other site")
     if standing.lineage.origin and not site.site.names & {standing.lineage.origin, *here.site.names}:
         raise StandingRefused(f"{','.join(site.addresses)} has another database than the one that was followed")
     if site.site.standing.history not in here.site.names:  # else a cluster there follows this one

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import IO, Any
 
-from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
@@ -69,6 +69,10 @@ class Source(ABC):
     def tell(self, name: str, last: bytes, *, is_whole: bool) -> None:
         """The copy `name` has come so far. `is_whole`: it lacks nothing."""
 
+    def trouble(self) -> str:
+        """What is wrong with a site that answers, for a person."""
+        return ""
+
 
 class LiveSite(Source):
     """The nodes of the site. Its packs wait for what they are told."""
@@ -85,9 +89,8 @@ class LiveSite(Source):
         self.heard()
 
     def described(self, standing: pb.Standing) -> pb.Follow:
-        with_ids, site = self.cluster.limits.level >= LINEAGE_LEVEL, self.cluster.site
-        history, promoted = self.cluster.history, site.lineage.promoted
-        return pb.Follow(history=history, origin=site.origin, promoted=promoted, with_ids=with_ids)
+        site = self.cluster.site
+        return pb.Follow(history=self.cluster.history, origin=site.origin, promoted=site.lineage.promoted)
 
     def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
         site, era = self.cluster, self.cluster.feed.accepted_era
@@ -131,6 +134,15 @@ class LiveSite(Source):
             file.close()
             raise
         return file
+
+    def trouble(self) -> str:
+        standing = self.cluster.site.standing
+        if not standing.stopped:
+            return ""
+        return (
+            f"that site has stopped for {standing.site}. If that is this cluster, nobody takes writes: run "
+            "raftstorage promote here again. Else have this one follow that"
+        )
 
     def behind(self, last: bytes) -> int:
         while self._heard and self._heard[0] <= last:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
 from raftstorage.proto import storage_pb2 as pb
 
 from ..cluster import Cluster
 from ..cluster.standing import stand
+from ..cluster.subscriptions import unsubscribe
 from ..flows.cluster_errors import ClusterError
-from .follower import Follower, addresses_of
+from .follower import Follower, addresses_of, copy_name
 
 
 class NotAllHere(ClusterError):
@@ -30,6 +32,8 @@ def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes) -> byte
     except ClusterError as error:
         raise NotAllHere(str(error)) from error
     follower.stand(pb.Stand(open=pb.Open(takeover=takeover, told=True, oids=stopped.lineage.oids)))
+    with suppress(ClusterError):  # else the site's packs would wait for this copy, once it is written to again
+        unsubscribe(site, copy_name(here))
     return last
 
 
@@ -44,6 +48,6 @@ def open_alone(here: Cluster, takeover: bytes = b"", site: str = "") -> pb.Stand
     if standing.following and site not in ("", standing.site):
         known = standing.lineage
         follow = pb.Follow(following=standing.following, site=site, history=standing.history)
-        follow.origin, follow.promoted, follow.with_ids = known.origin, known.other, known.with_ids
+        follow.origin, follow.promoted = known.origin, known.other
         stand(here, pb.Stand(follow=follow))
     return stand(here, pb.Stand(open=pb.Open(takeover=takeover)))

@@ -184,7 +184,9 @@ class _Sender:
 
 def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopies, following: bytes) -> _Restore:
     message = head_of(transaction, transaction.tid, transaction.status)
-    message.following = following
+    # Under its own id a client can ask for it at this site, if the answer of the other one was lost.
+    identity = getattr(transaction, "transaction_id", b"") if following else b""
+    message.following, message.own_id = following, bool(identity)
     records: MutableMapping[bytes, Record] = {}
     size, with_blobs = 0, False
     uploads: list[SmallUpload] = []
@@ -218,8 +220,6 @@ def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopies, following: b
     limit = limits.max_transaction_bytes
     if limit and size > limit:
         raise transaction_too_large(f"transaction {transaction.tid.hex()}", size, len(records), limit)
-    # Under its own id a client can ask for it at this site, if the answer of the other one was lost.
-    identity = getattr(transaction, "transaction_id", b"") if following else b""
     if not identity:
         placeless = {oid: _without_place(record) for oid, record in records.items()} if with_blobs else None
         identity = _identity(body if placeless is None else body_of(placeless))

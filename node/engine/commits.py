@@ -116,6 +116,8 @@ class Commits(Leftovers):
             changes.append(("meta", STAGING_KEY, None))
         elif self._staging is not None:
             self._overtake(self._staging, transaction, tid, changes)
+        if transaction.following and not transaction.own_id:
+            self._came_without_id(tid, changes)
         changed = self._changed(head) if head.pages else oids
         return self._committed(index, identity, tid, head.sealed(), changed, changes)
 
@@ -142,6 +144,10 @@ class Commits(Leftovers):
 
     def _became_whole(self, index: int, changes: list[Change]) -> None:
         """The cluster can be read again: see `Sites`."""
+        raise NotImplementedError
+
+    def _came_without_id(self, tid: bytes, changes: list[Change]) -> None:
+        """No client can ask here for that transaction of the other site: see `Sites`."""
         raise NotImplementedError
 
     def _commit_plain(self, index: int, commit: pb.CommitCommand, changes: list[Change]) -> Applied | None:
@@ -190,7 +196,8 @@ class Commits(Leftovers):
             return ""
         if standing.stopped:
             return (
-                f"this cluster has stopped, and can only be read: write to {standing.site}, which has taken over"
+                f"this cluster has stopped, and can only be read: write to {standing.site}. If that takes no "
+                "writes either, its promotion has broken off: run raftstorage promote there again"
             )
         if not standing.following:
             late = self._all_know(SITES_LEVEL)  # else older members commit it

@@ -10,7 +10,7 @@ from raftstorage.node.engine.api import Z64, Applied
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.layout import STANDING_KEY, seal, unseal
 from raftstorage.node.engine.removal import Packing
-from raftstorage.proto import LINEAGE_LEVEL
+from raftstorage.proto import LINEAGE_LEVEL, MOST_TROUBLE
 from raftstorage.proto import storage_pb2 as pb
 
 #: Characters of a site's addresses.
@@ -43,6 +43,13 @@ class Sites(Packing):
             pack_id = self.standing.following[:8] + self.whole_from
             self._apply_pack(index, pb.PackCommand(pack_id=pack_id, tid=self.whole_from), changes)
 
+    def _came_without_id(self, tid: bytes, changes: list[Change]) -> None:
+        if self.standing.HasField("lineage"):
+            standing = pb.Standing()
+            standing.CopyFrom(self.standing)
+            standing.lineage.without_ids = tid
+            self._keep_standing(standing, changes)
+
     def _apply_stand(self, index: int, command: pb.StandCommand, changes: list[Change]) -> Applied:
         asked, standing = command.stand, pb.Standing()
         standing.CopyFrom(self.standing)
@@ -53,14 +60,14 @@ class Sites(Packing):
         is_late = asked.following not in (b"", standing.following) and (standing.following or standing.stopped)
         if is_late and self._all_know(LINEAGE_LEVEL):
             return Applied(index, refused="the cluster has stopped, or has begun to follow anew, meanwhile")
+        if news == "follow" and standing.following and not asked.follow.history and self._all_know(LINEAGE_LEVEL):
+            return outcome
         if news in ("follow", "open", "stop"):
             refused = getattr(self, f"_{news}")(getattr(asked, news), standing)
             if refused:
                 return Applied(index, refused=refused)
             if self._all_know(LINEAGE_LEVEL):
                 standing.lineage.CopyFrom(self._lineage(command))
-                if standing.lineage.with_ids and not self.standing.lineage.with_ids:
-                    standing.following = asked.follow.following  # a reader without ids has to say so again
                 if standing.stopped or (self.standing.following and not standing.following):
                     outcome = self._end_collecting(index, changes)
         elif news == "told":
@@ -78,10 +85,14 @@ class Sites(Packing):
             standing.complete = max(standing.complete, asked.reached.complete)
             standing.behind = asked.reached.behind
             standing.whole_from = max(standing.whole_from, asked.reached.whole_from)
+            standing.trouble = asked.reached.trouble[:MOST_TROUBLE] if self._all_know(LINEAGE_LEVEL) else ""
         standing.heard = command.stamp
+        self._keep_standing(standing, changes)
+        return outcome
+
+    def _keep_standing(self, standing: pb.Standing, changes: list[Change]) -> None:
         self._stand(standing)
         changes.append(("meta", STANDING_KEY, seal(standing.SerializeToString(deterministic=True))))
-        return outcome
 
     def _follow(self, asked: pb.Follow, standing: pb.Standing) -> str:
         """Changes `standing`, or says why not."""
@@ -147,11 +158,10 @@ class Sites(Packing):
         """After a Follow, an Open or a Stop that was not refused, and has not changed `standing` yet."""
         asked, before, lineage = command.stand, self.standing, pb.Lineage()
         lineage.CopyFrom(before.lineage)
-        if before.following and not lineage.with_ids:
-            lineage.without_ids = self.last_tid
+        if before.following and not before.HasField("lineage"):  # it has followed since an earlier level
+            lineage.origin, lineage.without_ids = before.history, self.last_tid
         if asked.HasField("follow"):
-            follow = asked.follow
-            lineage.origin, lineage.other, lineage.with_ids = follow.origin, follow.promoted, follow.with_ids
+            lineage.origin, lineage.other = asked.follow.origin or asked.follow.history, asked.follow.promoted
         elif asked.HasField("stop"):
             lineage.other, lineage.oids = max(lineage.other, asked.stop.promoted), self._next_oid
         elif before.following or before.stopped:

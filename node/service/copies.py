@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raftstorage.node.engine.api import Applied
+from raftstorage.node.engine.sites import MOST_SITE
 from raftstorage.node.engine.state import Engine
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.admission import Work
@@ -14,7 +15,7 @@ from raftstorage.node.service.gate import Gate
 from raftstorage.node.service.replies import Answer
 from raftstorage.node.service.validation import invalid, unsupported
 from raftstorage.node.transactions.failures import lost
-from raftstorage.proto import SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import MOST_TROUBLE, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.tids import seconds_of
@@ -48,9 +49,10 @@ def site_as_told(engine: Engine) -> Followed | None:
         stopped=standing.stopped,
         common=standing.common,
         untold=not (standing.stopped or standing.following),
-        site=plain(standing.site),
+        site=plain(standing.site, MOST_SITE),
         complete=complete(engine),
         behind=standing.behind,
+        trouble=plain(standing.trouble, MOST_TROUBLE),
         whole_from=b"" if engine.readable else standing.whole_from,
     )
 

@@ -74,7 +74,8 @@ def _no_room() -> pb.Event:
 
 
 def _writes_go(standing: pb.Standing) -> tuple[object, ...]:
-    return standing.following, standing.stopped, standing.lineage
+    lineage = standing.lineage
+    return standing.following, standing.stopped, lineage.origin, lineage.promoted, lineage.other
 
 
 class StorageService(storage_pb2_grpc.StorageServicer):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -41,15 +44,35 @@ def follow(
     `serve --follow` runs it beside a node. It goes on until it is ended, and waits for clusters that do not
     answer. Run again, or elsewhere, it goes on where the cluster is. Several at once do no harm.
     """
-    from raftstorage.client.sites.follower import Follower
+    from raftstorage.client.cluster import Cluster
+    from raftstorage.client.sites.follower import Follower, reserve
 
     site = named(site)
     check_addresses(to)
-    parent = os.getppid()
-    with Clusters("raftstorage follow", wait_timeout, YEAR if beside else wait_timeout) as clusters:
+    logging.basicConfig(format="%(asctime)s raftstorage follow: %(message)s")
+    parent, name = os.getppid(), "raftstorage follow"
+
+    def is_wanted() -> bool:
+        return not beside or os.getppid() == parent
+
+    @contextmanager
+    def reach(addresses: str) -> Iterator[Cluster]:
+        with Clusters(name, wait_timeout, wait_timeout) as one:
+            yield one.opened(addresses, site_tls)
+
+    def follow_until_replaced(here: Cluster, *, waits: bool) -> None:
+        """A site that was lost may be built anew at its addresses."""
+        with Clusters(name, wait_timeout, YEAR if waits else wait_timeout) as there:
+            source = there.source(site, site_tls)
+            follower = Follower(source, here, site, beside, reach)
+            if not waits:
+                follower.begin()
+                echo(f"follows {site}")
+            follower.follow(lambda: is_wanted() and not (isinstance(source, Cluster) and source.is_replaced()))
+
+    with Clusters(name, wait_timeout, YEAR if beside else wait_timeout) as clusters:
         here = clusters.opened(to)
-        follower = Follower(clusters.source(site, site_tls), here, site, beside)
-        if not beside:
-            follower.begin()
-            echo(f"follows {site}")
-        follower.follow(lambda: not beside or os.getppid() == parent)
+        reserve(here, site)
+        follow_until_replaced(here, waits=bool(beside))
+        while is_wanted():
+            follow_until_replaced(here, waits=True)

@@ -67,8 +67,10 @@ def promote(
         site = site or standing.site
         other = partial(_reach, clusters, site, site_tls)
         if standing.stopped:
-            _open_again(here, standing.site, addresses, sure=without_answer)
+            _open_again(here, standing, addresses, sure=without_answer)
         elif standing.following:
+            if gone and not without_answer:
+                raise CommandError("--gone is for a site that gives no answer: say --without-answer, too", 2)
             if is_backup(standing.site):
                 _bring_rest(clusters, here, standing.site)
             _take_over(here, other, site, without_answer=without_answer, gone=gone)
@@ -86,14 +88,19 @@ def _reach(clusters: Clusters, site: str, tls: Path | None) -> Cluster:
     return clusters.opened(site, tls)
 
 
-def _open_again(here: Cluster, site: str, addresses: str, *, sure: bool) -> None:
+def _open_again(here: Cluster, standing: Standing, addresses: str, *, sure: bool) -> None:
     from raftstorage.client.sites.takeover import open_alone
 
+    site = standing.site
     if not sure:
+        back = (
+            f"have this one follow it (raftstorage follow {site} --to {addresses}), and promote it then"
+            if here.read_point() <= standing.common
+            else "keep what only this one has (see raftstorage status), have an empty one follow, and promote that"
+        )
         raise CommandError(
-            f"{site} has taken over from this cluster. To change back, have this one follow it (raftstorage "
-            f"follow {site} --to {addresses}), and promote it then. To have both take writes, each what the "
-            "other does not get: --without-answer"
+            f"{site} has taken over from this cluster. To change back, {back}. To have both take writes, each "
+            "what the other does not get: --without-answer"
         )
     open_alone(here)
     echo(f"this cluster takes writes again. So may {site}: what one of them gets the other does not")
@@ -150,7 +157,7 @@ def _take_over_alone(here: Cluster, other: Reach, site: str, takeover: bytes, *,
 def _tell(here: Cluster, other: Reach, site: str, standing: Standing, *, gone: bool) -> None:
     """The cluster has taken over from a site that does not know of it."""
     from raftstorage.client import ClusterError
-    from raftstorage.client.cluster.standing import stand
+    from raftstorage.client.cluster.standing import StandingRefused, stand
     from raftstorage.client.sites.follower import tell_left
     from raftstorage.proto.storage_pb2 import Stand
 
@@ -160,6 +167,8 @@ def _tell(here: Cluster, other: Reach, site: str, standing: Standing, *, gone: b
         return
     try:
         tell_left(other(), here, standing)
+    except StandingRefused as error:
+        raise CommandError(f"{error}. Nothing was changed") from None
     except ClusterError as error:
         raise CommandError(
             f"this cluster takes writes, and {_called(site)} may, too ({error}). {_how_told(site)}", EXIT_NO_ANSWER

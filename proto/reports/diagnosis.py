@@ -368,28 +368,37 @@ def _work(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 def _site(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """A cluster that follows another one, and does not keep up; and what a take-over has left behind."""
     leader = leader_of(statuses)
-    reply = leader.reply if leader is not None else None
-    if reply is None or not reply.HasField("followed"):
+    if leader is None or (reply := leader.reply) is None or not reply.HasField("followed"):
         return
     found = reply.followed
     if found.untold:
+        site, how = (
+            found.site,
+            "raftstorage follow tells that site when it answers, and so does raftstorage promote",
+        )
+        if is_backup(site):
+            site, how = f"the site of {site}", "raftstorage promote --site HOST:PORT tells that site"
         yield Finding(
-            f"{found.site} may take writes, too: this cluster has taken over from it, and could not tell it yet",
-            "have applications write here alone. raftstorage follow tells that site when it answers, and so does "
-            "raftstorage promote; if it will never run again: raftstorage promote --gone",
+            f"{site} may take writes, too: this cluster has taken over from it, and could not tell it yet",
+            f"have applications write here alone. {how}; if it will never run again: raftstorage promote --gone",
             grave=True,
         )
     elif found.stopped:
         if reply.last_tid > found.common:
+            since = f"--since {after(found.common).hex()}"
             yield Finding(
                 f"what was committed here after {found.common.hex()} is not at {found.site}, which has taken over",
-                f"see it by raftstorage log --since {after(found.common).hex()}, keep it by raftstorage export "
-                "FILE with the same option, and commit there what is missed",
+                f"see it by raftstorage log {since} -n 0 --addresses {leader.address}, keep it by raftstorage "
+                f"export only.fs --blob-dir only.blobs {since} --from {leader.address}, and commit there what is "
+                "missed",
             )
+    elif found.trouble:
+        yield Finding(f"nothing comes from {found.site}", f"the program that follows it says: {found.trouble}")
     elif found.whole_from:
         yield Finding(
-            f"nothing can be read here: a pack has removed from {found.site} what was not here yet",
-            "wait until what came since is here, and see why nothing was brought for so long",
+            f"nothing can be read here yet: a pack has removed from {found.site} what was not here",
+            "wait until what came since is here"
+            + (", and see why nothing came for so long" if found.complete else ""),
         )
     elif reply.clock - found.complete > (BACKED_UP_SECONDS if is_backup(found.site) else SITE_SECONDS):
         since = f"for {reply.clock - found.complete:.0f} s" if found.complete else "yet"

@@ -131,6 +131,8 @@ def time_of(tid: bytes) -> str:
 
 #: How the name of a backup begins, where a cluster's addresses may stand.
 BACKUP = "backup:"
+#: How the name of a copy begins that is a cluster which follows.
+SITE_COPY = "site "
 
 
 def is_backup(site: str) -> bool:

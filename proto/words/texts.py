@@ -6,6 +6,6 @@ from __future__ import annotations
 MOST_TEXT = 100
 
 
-def plain(text: str) -> str:
+def plain(text: str, most: int = MOST_TEXT) -> str:
     """Fit for a line of a log or a terminal: without characters that do something there."""
-    return "".join(each for each in text[: 4 * MOST_TEXT] if each.isprintable())[:MOST_TEXT].strip()
+    return "".join(each for each in text[: 4 * most] if each.isprintable())[:most].strip()

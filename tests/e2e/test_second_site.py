@@ -16,9 +16,11 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
+from raftstorage.client.cluster.standing import stand
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.ports import free_ports
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, after
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, UndoError
@@ -364,9 +366,78 @@ def test_a_site_that_is_followed_by_its_backup(
     assert promote(here, "--without-answer").returncode == 0
     assert records(site, tmp_path / "there") == records(here, tmp_path / "here")
     assert promote(here).returncode == 3 and here.status(0).followed.untold
-    assert promote(here, "--site", start_cluster(nodes=1).addresses).returncode == 3, "another database"
+    assert promote(here, "--site", start_cluster(nodes=1).addresses).returncode == 1, "another database"
     assert promote(here, "--site", site.addresses).returncode == 0
     assert site.status(0).followed.stopped and not here.status(0).HasField("followed")
+
+
+def test_a_promotion_that_broke_off_is_told(
+    start_cluster: Callable[..., LocalCluster], tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    """Afterwards the old site's packs do not wait for the new one."""
+    site, here = start_cluster(nodes=1), start_cluster(nodes=1)
+    with following(site, here, tmp_path / "errors"), closing(ClientStorage(site.addresses)) as there:
+        stand(there.cluster, pb.Stand(stop=pb.Stop(takeover=b"t" * 16, site=here.addresses)))
+        wait_for(lambda: here.status(0).followed.trouble, "a word of it")
+    shown = run_command("status", "--addresses", here.addresses, timeout=60).stdout
+    assert "run raftstorage promote here again" in " ".join(shown.split()) and "all is well" not in shown
+    assert promote(here, "--gone").returncode == 2
+    assert site.status(0).copies
+    assert promote(here).returncode == 0
+    assert not site.status(0).copies
+
+
+def test_a_site_is_lost_built_anew_at_its_addresses_and_promoted(
+    start_cluster: Callable[..., LocalCluster], tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    """The program of the other one runs all the time. It begins while its site is down."""
+    site, here = start_cluster(nodes=1), start_cluster(nodes=1)
+    open_database(site.addresses).close()
+    site.kill(0)
+    words = ["follow", site.addresses, "--to", here.addresses, "--beside", here.addresses, "--wait-timeout=2s"]
+    program = Forked(COMMAND, words, tmp_path / "errors")
+    try:
+        wait_for(lambda: here.status(0).followed.site, "the cluster to wait for its site")
+        with pytest.raises(ReadOnlyError):
+            open_database(here.addresses)
+        site.start(0)
+        wait_until_equal(site, here, wait_for)
+        site.burn()
+        wait_for(lambda: "cannot be reached" in here.status(0).followed.trouble, "status to say it", 60)
+        assert promote(here, "--without-answer", "--gone", "--wait-timeout=1s").returncode == 0
+        site.start(0)
+        with following(here, site, tmp_path / "others"):
+            assert promote(site).returncode == 0
+        with open_database(site.addresses) as db:
+            db.run(lambda connection: connection.root().update(number=1))
+        wait_until_equal(site, here, wait_for)
+    finally:
+        program.kill()
+        program.wait()
+
+
+def test_a_second_disaster(
+    start_cluster: Callable[..., LocalCluster], tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    """A third site follows the backup of the second. The directory of blobs that an application had at the first
+    one serves there, and the program tells the second one when that is back."""
+    first, second, third = (start_cluster(nodes=1) for _ in range(3))
+    place, blobs = str(tmp_path / "backup"), str(tmp_path / "blobs")
+    open_database(first.addresses, blob_dir=blobs).close()
+    with following(first, second, tmp_path / "errors"):
+        assert promote(second).returncode == 0
+    assert run_command("backup", place, "--from", second.addresses, timeout=60).returncode == 0
+    program = Forked(COMMAND, ["follow", place, "--to", third.addresses], tmp_path / "errors")
+    try:
+        read_until(program.stdout, "follows")
+        second.kill(0)
+        assert promote(third, "--site", second.addresses, "--without-answer", "--wait-timeout=1s").returncode == 0
+        open_database(second.addresses, other_site=third.addresses, blob_dir=blobs).close()
+        second.start(0)
+        wait_for(lambda: second.status(0).followed.stopped, "the old site to be told", 60)
+    finally:
+        program.kill()
+        program.wait()
 
 
 def test_the_program_beside_the_node_that_leads_does_the_work(

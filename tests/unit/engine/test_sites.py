@@ -32,9 +32,9 @@ def follow(engine: Engine, following: bytes = FOLLOWING, site: str = "there:1") 
     return stand(engine, follow=pb.Follow(following=following, site=site, history="h"))
 
 
-def brought(tid: int, *oids: int, following: bytes = FOLLOWING) -> bytes:
+def brought(tid: int, *oids: int, following: bytes = FOLLOWING, own_id: bool = False) -> bytes:
     transaction = change(*oids)
-    transaction.tid, transaction.following = p64(tid), following
+    transaction.tid, transaction.following, transaction.own_id = p64(tid), following, own_id
     (command,) = in_fragments(p64(tid) * 2, tid, transaction)
     return command
 
@@ -207,7 +207,7 @@ def test_older_members_keep_no_lineage() -> None:
     """They apply the same entries, and have to come to the same state."""
     engine = MemoryEngine()
     engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, LEVEL))
-    stand(engine, follow=pb.Follow(following=FOLLOWING, site="there:1", origin="h", with_ids=True))
+    stand(engine, follow=pb.Follow(following=FOLLOWING, site="there:1", origin="h"))
     feed(engine, brought(8, 1))
     assert stand(engine, pack=pb.PackEvent(after=p64(8), tid=p64(8), last=True)).refused == ""
     stand(engine, open=pb.Open(takeover=b"t" * 16, told=True, oids=500))
@@ -228,15 +228,25 @@ def test_a_promotion_is_later_than_the_other_sites_whatever_the_clock_says() -> 
     assert engine.standing.lineage.promoted == 2001
 
 
-def test_a_reader_without_ids_is_refused_once_another_has_promised_them() -> None:
+def test_the_newest_transaction_that_came_without_its_id_is_remembered() -> None:
+    """Also of those from before an upgrade, as the site's name is."""
+    engine = MemoryEngine()
+    follow(engine)
+    feed(engine, brought(7, 1))
+    members = replace(Membership.initial({1: "a:1"}), level=LINEAGE_LEVEL).encode()
+    engine.apply(Entry(1, engine.applied_index + 1, EntryKind.MEMBERSHIP, members))
+    follow(engine)
+    assert (engine.standing.lineage.origin, engine.standing.lineage.without_ids) == ("h", p64(7))
+    feed(engine, brought(8, 1), brought(9, 1, own_id=True))
+    stand(engine, open=pb.Open(takeover=b"t" * 16))
+    assert engine.standing.lineage.without_ids == p64(8)
+
+
+def test_a_program_that_has_not_reached_the_site_yet_changes_nothing_that_is_known() -> None:
     engine = at_lineage_level()
     follow(engine)
-    feed(engine, brought(8, 1))
-    stand(engine, follow=pb.Follow(following=b"g" * 16, site="there:1", with_ids=True))
-    without, with_id = feed(engine, brought(9, 1), brought(10, 1, following=b"g" * 16))
-    stand(engine, open=pb.Open(takeover=b"t" * 16))
-    assert without.closed and with_id.tid == p64(10)
-    assert engine.standing.lineage.without_ids == p64(8)
+    stand(engine, follow=pb.Follow(following=b"g" * 16, site="there:2"))
+    assert (engine.standing.site, engine.standing.history, engine.standing.lineage.origin) == ("there:1", "h", "h")
 
 
 def test_a_pack_without_a_number_takes_effect_only_at_its_place() -> None:
