@@ -111,7 +111,7 @@ class LiveSite(Source):
         self._era = era
 
     def packed(self) -> bytes:
-        return Reader(self.cluster, self.cluster.read_point()).packed()
+        return Reader(self.cluster, Z64).packed()
 
     def point(self, *, asks: bool) -> tuple[bytes, float]:
         now = time.time()

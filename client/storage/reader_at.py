@@ -94,6 +94,7 @@ class Reader:
     def packed(self) -> bytes:
         """The tid of the latest pack; empty: there was none."""
         with as_zodb():
+            self._cluster.read_point()  # the leader has applied what any replica has shown
             return self._cluster.read(Call("size", pb.Size()), self._point, leader_first=True).size.packed
 
     def transaction(self, tid: bytes) -> pb.CommittedTransaction | None:

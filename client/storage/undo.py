@@ -86,6 +86,8 @@ class Undo:
                 made.append(self._record(record, earlier[record.oid], now))
             except POSException.UndoError as error:
                 failures.append((record.oid, error))
+        if self._tid <= self._reader.packed():  # asked last: what a pack has removed looks as if it never was
+            raise POSException.UndoError("non-undoable transaction")
         if failures:
             raise POSException.MultipleUndoErrors(failures)
         return made
@@ -94,7 +96,7 @@ class Undo:
         transaction = self._reader.transaction(self._tid)
         if transaction is None:
             raise POSException.UndoError("Invalid transaction id")
-        if self._tid <= self._reader.packed() or transaction.status not in (b"", b" "):
+        if transaction.status not in (b"", b" "):
             raise POSException.UndoError("non-undoable transaction")
         return list(transaction.records)
 

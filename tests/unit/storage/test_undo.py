@@ -13,6 +13,7 @@ import ZODB
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.errors import PackedAway
+from raftstorage.client.storage.reader_at import Reader
 from ZODB import POSException, interfaces
 from ZODB.Connection import TransactionMetaData
 from ZODB.tests.ConflictResolution import PCounter
@@ -290,6 +291,21 @@ def test_load_at_tells_when_it_was_deleted(storage: ClientStorage) -> None:
     assert storage.loadAt(oid, again) == (b"data", again, None)
     assert storage.loadAt(oid, p64(u64(first) - 1)) == (None, z64, None)
     assert storage.loadAt(p64(12345), again) == (None, z64, None)
+
+
+def test_a_pack_overtakes_an_undo(storage: ClientStorage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The revision to go back to is gone. That is no reason to take the object for a new one, and delete it."""
+    oid, before = storage.new_oid(), Reader.before
+    second = commit(storage, {oid: (commit(storage, {oid: (z64, b"1")}), b"2")})
+
+    def packed_first(self: Reader, oids: Any, tid: bytes) -> Any:
+        pack_to(storage, second, gc=False)
+        return before(self, oids, tid)
+
+    monkeypatch.setattr(Reader, "before", packed_first)
+    with pytest.raises(POSException.UndoError, match="non-undoable"):
+        undo(storage, second)
+    assert storage.load(oid) == (b"2", second)
 
 
 # ---- packs -------------------------------------------------------------------------------------------------
