@@ -82,6 +82,8 @@ class Follower:
         last = here.read_point()
         may_follow = standing.following or (standing.stopped and last <= standing.common)
         site.check(standing, last if may_follow else Z64, self._where)
+        if standing.stopped and isinstance(site, LiveSite):
+            _hear_of_takeover(site.cluster, here)
         self._name = copy_name(here)
         self._described = site.described(standing)
         follow = pb.Follow(following=os.urandom(16), site=self._where)
@@ -210,11 +212,23 @@ def tell_left(site: Cluster, here: Cluster, standing: pb.Standing) -> None:
     if standing.lineage.origin and not site.site.names & {standing.lineage.origin, *here.site.names}:
         raise StandingRefused(f"{','.join(site.addresses)} has another database than the one that was followed")
     if site.site.standing.history not in here.site.names:  # else a cluster there follows this one
-        stop = pb.Stop(takeover=standing.takeover, site=addresses_of(here), common=standing.common)
-        stop.promoted, stop.packs = standing.lineage.promoted, standing.packs
-        stand(site, pb.Stand(stop=stop))
+        _stop_for(here, standing, site)
     stand(here, pb.Stand(told=standing.takeover))
     log.warning("%s has stopped: it knows now that this cluster has taken over", standing.site)
+
+
+def _hear_of_takeover(site: Cluster, here: Cluster) -> None:
+    """`here` has stopped for `site`. That may have gone on without the rest, and may not have said so yet."""
+    theirs = site.site
+    if theirs.standing.takeover and not theirs.lineage.whole and theirs.names & here.site.names:
+        _stop_for(site, theirs.standing, here)
+
+
+def _stop_for(new: Cluster, standing: pb.Standing, old: Cluster) -> None:
+    """`standing`: of `new`, which has taken over without an answer."""
+    stop = pb.Stop(takeover=standing.takeover, site=addresses_of(new), common=standing.common)
+    stop.promoted, stop.packs = standing.lineage.promoted, standing.packs
+    stand(old, pb.Stand(stop=stop))
 
 
 def addresses_of(cluster: Cluster) -> str:

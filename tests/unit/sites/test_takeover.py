@@ -16,6 +16,7 @@ from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alo
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.command_error import CommandError
 from raftstorage.ops.commands.promote import _take_over
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
 
@@ -201,3 +202,19 @@ def test_a_pack_before_the_old_site_follows_takes_effect_there(sites: Sites, sto
     new.pack(None, None, gc=False)
     Follower(here, site, "here:1").begin()
     assert there.lastPack() == last
+
+
+def test_an_old_site_that_has_stopped_and_was_not_told_of_the_rest(sites: Sites, storages: Storages) -> None:
+    """The new one has gone on without that, and its pack hides what it lacks."""
+    (site, here), (there, new) = sites, storages
+    follower = Follower(site, here, "there:1")
+    serial = commit(there, {z64: (z64, b"1")})
+    follower.begin()
+    follower.bring(everything=True)
+    commit(there, {z64: (serial, b"2")})
+    stand(site, pb.Stand(stop=pb.Stop(takeover=new_takeover(), site="here:1")))
+    open_alone(here, new_takeover())
+    commit(new, {z64: (serial, b"3")})
+    new.pack(None, None, gc=False)
+    with pytest.raises(StandingRefused, match=f"has transactions after {serial.hex()}"):
+        Follower(here, site, "here:1").begin()
