@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import Pool
 from typing import Annotated, Protocol, TypeVar
 
 import typer
 
-from tests.simulation.world import Trace
+#: What asyncio keeps of abandoned loops makes each run longer.
+SEEDS_OF_A_PROCESS = 20
 
 
 class Ended(Protocol):
@@ -25,7 +26,7 @@ Outcome = TypeVar("Outcome", bound=Ended)
 
 def run_seeds(
     about: str,
-    run_one: Callable[[int, str, Trace | None], Outcome],
+    run_one: Callable[..., Outcome],
     mutants: Collection[str],
     totals: Callable[[Sequence[Outcome]], str],
 ) -> None:
@@ -42,9 +43,9 @@ def run_seeds(
             raise typer.BadParameter(f"there are: {', '.join(mutants)}", param_hint="--mutant")
         numbers, began = range(start, start + seeds), time.monotonic()
         outcomes: list[Outcome] = []
-        with ProcessPoolExecutor(jobs) as pool:
-            each_of = map if trace else partial(pool.map, chunksize=4)
-            ended = each_of(run_one, numbers, [mutant] * seeds, [print if trace else None] * seeds)
+        with Pool(jobs, maxtasksperchild=SEEDS_OF_A_PROCESS) as pool:
+            run = partial(run_one, mutant=mutant, trace=print if trace else None)
+            ended = map(run, numbers) if trace else pool.imap(run, numbers)
             for seed, outcome in zip(numbers, ended, strict=True):
                 outcomes.append(outcome)
                 if outcome.failure:

@@ -89,6 +89,8 @@ class SimNode:
     """
 
     tick_seconds = 0.05
+    level = SUBSCRIPTIONS_LEVEL
+    pack_wait_seconds = WAIT_SECONDS
 
     def __init__(
         self, node_id: int, address: str, world: World, network: Network, members: dict[int, str], watcher: Watcher
@@ -254,9 +256,9 @@ class SimNode:
             clock=self._wall_clock,
             bounds=self.bounds,
             room=disk.room_for_writes,
-            level=lambda: SUBSCRIPTIONS_LEVEL,
+            level=lambda: self.level,
             work_clock=Uneven(self),
-            pack_wait_seconds=WAIT_SECONDS,
+            pack_wait_seconds=self.pack_wait_seconds,
             scarce=disk.is_scarce,
         )
 

@@ -20,12 +20,15 @@ CHANGE_SECONDS = 3.0
 
 
 class Operator:
-    """`new_node(id, address)` makes and starts a node that is to join."""
+    """`new_node(id, address)` makes and starts a node that is to join. `host`: how its address begins."""
 
-    def __init__(self, world: World, nodes: dict[int, SimNode], new_node: Callable[[int, str], None]) -> None:
+    def __init__(
+        self, world: World, nodes: dict[int, SimNode], new_node: Callable[[int, str], None], host: str = "new"
+    ) -> None:
         self._world = world
         self._nodes = nodes
         self._new_node = new_node
+        self._host = host
         self.changes = 0  # that came about
         self._directories = 0  # of nodes that asked to be let in
         self._ids: dict[int, str] = {}  # what such a node was told, and its directory
@@ -42,7 +45,7 @@ class Operator:
         if what == "let in" and len(self._nodes) < MOST_NODES:
             self._directories += 1
             instance = f"{self._directories:032x}"
-            work = partial(leader.members.admit, f"new{self._directories}:1", instance, 1)
+            work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, 1)
             if number % 3 == 0:  # its answers are lost, but for the last one's
                 heard = False
                 for seconds, last in ((0.05, False), (0.4, True)):

@@ -10,6 +10,7 @@ from raftstorage.node.engine.api import Applied
 from raftstorage.node.engine.kv import Change, MemoryStore
 from raftstorage.node.engine.state import Engine
 from raftstorage.node.raft.types import Entry
+from raftstorage.proto import SITES_LEVEL
 
 from tests.simulation.folders import ModelDisk
 from tests.simulation.kept import SimKept
@@ -98,8 +99,9 @@ class SimEngine(Engine):
     many_taken = 2
 
     def _all_know(self, level: int) -> bool:
-        """Before and after a cluster's level has risen at once: some of both."""
-        return self.applied_index % 8 > 0
+        """Before and after a cluster's level has risen at once: some of both. No cluster follows another one
+        before it has."""
+        return level >= SITES_LEVEL or self.applied_index % 8 > 0
 
     def __init__(self, store: MemoryStore, point: Callable[[str], None], applied: Callable[[], None]) -> None:
         """`applied` is called behind each entry."""

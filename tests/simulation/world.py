@@ -203,6 +203,10 @@ class World:
         if self._trace is not None:
             self._trace(text)
 
+    def silence(self) -> None:
+        """What is said from now on is no part of the run."""
+        self.say = lambda line: None  # type: ignore[method-assign]
+
     @property
     def digest(self) -> str:
         return self._hash.hexdigest()

@@ -1,0 +1,111 @@
+"""Mistakes that show when a cluster follows another one, or takes over from it; see `sites`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any
+from unittest import mock
+
+from raftstorage.client.cluster import replicas
+from raftstorage.client.cluster.cluster import Cluster
+from raftstorage.client.flows.cluster_errors import CommitOutcomeUnknown, NotTakenOver
+from raftstorage.client.sites import sources
+from raftstorage.client.sites.follower import Follower
+from raftstorage.node.engine.api import Applied
+from raftstorage.node.engine.sites import Sites
+from raftstorage.proto import storage_pb2 as pb
+
+
+def _hears(kind: str, change: Callable[[Any], object]) -> AbstractContextManager[object]:
+    """Nodes apply that kind of a site's news as `change` leaves it."""
+    apply = Sites._apply_stand
+
+    def apply_changed(self: Sites, index: int, command: pb.StandCommand, changes: Any) -> Applied:
+        if command.stand.HasField(kind):
+            change(getattr(command.stand, kind))
+        return apply(self, index, command, changes)
+
+    return mock.patch.object(Sites, "_apply_stand", apply_changed)
+
+
+def hides_that_a_pack_did_not_wait() -> AbstractContextManager[object]:
+    news = sources.LiveSite.news
+
+    def without(self: sources.LiveSite, last: bytes, packs: int, point: bytes) -> Iterator[object]:
+        return (each for each in news(self, last, packs, point) if not isinstance(each, bytes))
+
+    return mock.patch.object(sources.LiveSite, "news", without)
+
+
+def shows_moments_that_a_pack_has_torn() -> AbstractContextManager[object]:
+    return mock.patch.object(Sites, "_became_whole", lambda self, index, changes: None)
+
+
+def leaves_blobs_out() -> AbstractContextManager[object]:
+    return mock.patch.object(sources.LiveSite, "blob_of", lambda self, record: None)
+
+
+def opens_without_the_rest() -> AbstractContextManager[object]:
+    """What was committed while the site was asked to stop."""
+    bring, brought = Follower.bring, dict[Follower, bytes]()
+
+    def once(self: Follower, *, everything: bool = False) -> bytes:
+        if not (everything and self in brought):
+            brought[self] = bring(self, everything=everything)
+        return brought[self]
+
+    return mock.patch.object(Follower, "bring", once)
+
+
+def takes_writes_though_it_has_stopped() -> AbstractContextManager[object]:
+    closed_to = Sites.closed_to
+    return mock.patch.object(
+        Sites, "closed_to", lambda self, it: "" if self.standing.stopped else closed_to(self, it)
+    )
+
+
+def gives_the_other_sites_oids_out_again() -> AbstractContextManager[object]:
+    return _hears("open", lambda news: setattr(news, "oids", 1))
+
+
+def collects_after_it_has_stopped() -> AbstractContextManager[object]:
+    return mock.patch.object(Sites, "_end_collecting", lambda self, index, changes: Applied(index, pack=self.pack))
+
+
+def forgets_what_only_the_old_site_has() -> AbstractContextManager[object]:
+    return _hears("stop", lambda news: news.ClearField("common"))
+
+
+def goes_over_to_a_site_that_follows() -> AbstractContextManager[object]:
+    return mock.patch.object(replicas, "succeeds", lambda theirs, mine: mine is not None and mine.takes_writes)
+
+
+def goes_over_without_a_word() -> AbstractContextManager[object]:
+    """Whatever the new site lacks."""
+    return mock.patch.object(replicas, "has_all", lambda theirs, mine: True)
+
+
+def calls_a_lost_answer_a_refusal() -> AbstractContextManager[object]:
+    def outcome(self: Cluster, unknown: CommitOutcomeUnknown) -> bytes:
+        raise NotTakenOver("it was not asked for")
+
+    return mock.patch.object(Cluster, "outcome", outcome)
+
+
+#: Each, and the first seed that caught it when that was last looked for.
+_CAUGHT = {
+    hides_that_a_pack_did_not_wait: 0,
+    shows_moments_that_a_pack_has_torn: 3,
+    leaves_blobs_out: 0,
+    opens_without_the_rest: 3,
+    takes_writes_though_it_has_stopped: 0,
+    gives_the_other_sites_oids_out_again: 3,
+    collects_after_it_has_stopped: 28,
+    forgets_what_only_the_old_site_has: 0,
+    goes_over_to_a_site_that_follows: 0,
+    goes_over_without_a_word: 31,
+    calls_a_lost_answer_a_refusal: 5,
+}
+BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
+CAUGHT = {mutant.__name__: seed for mutant, seed in _CAUGHT.items()}

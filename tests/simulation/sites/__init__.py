@@ -1,0 +1,1 @@
+"""Two clusters, of which one follows the other and takes over, with the programs and storages that users run."""

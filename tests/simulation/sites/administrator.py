@@ -1,0 +1,66 @@
+"""Who has a site follow the other one, and promotes it: by the commands that users have for that."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from functools import partial
+
+from raftstorage.client.sites import takeover  # noqa: F401 - commands import it late, and it has to be simulated
+from raftstorage.ops.commands.follow import follow
+from raftstorage.ops.commands.promote import promote
+from raftstorage.proto.tids import Z64
+
+from tests.simulation.sites.past import Past
+from tests.simulation.sites.programs import Program, Programs
+from tests.simulation.sites.site import Site
+from tests.simulation.world import Violation
+
+
+class Administrator:
+    def __init__(self, programs: Programs, past: Past) -> None:
+        self._programs = programs
+        self._world = programs.world
+        self._past = past
+        self._rng = self._world.random("administrator")
+        self.followers: dict[str, Program] = {}
+        self.promoters: list[Program] = []
+
+    def follow(self, site: Site, here: Site) -> None:
+        """One or two programs alone, or one beside each node. They stay for good, as with `serve --follow`."""
+        if any(each.home is here for each in self.followers.values()):
+            return
+        besides = self._rng.choice(([""], ["", ""], list(here.founders.values())))
+        for number, beside in enumerate(besides):
+            self._keep_running(f"follow-{here.name}{number}", site, here, beside)
+
+    def _keep_running(self, name: str, site: Site, here: Site, beside: str) -> None:
+        if name not in self.followers or self.followers[name].status is not None:
+            patience = self._rng.choice((1.0, 5.0))
+            command = partial(
+                inspect.unwrap(follow), site.addresses, here.addresses, beside=beside, wait_timeout=patience
+            )
+            self.followers[name] = self._programs.start(name, here, command)
+        self._world.after(self._rng.uniform(0.2, 3.0), partial(self._keep_running, name, site, here, beside))
+
+    def promote(self, here: Site, *, without_answer: bool = False) -> Program:
+        name, patience = f"promote-{here.name}{len(self.promoters)}", self._rng.choice((1.0, 3.0, 10.0))
+        self._world.say(f"-- {name}{' --without-answer' if without_answer else ''}")
+
+        def command() -> None:
+            before = len(self._past.holdings[here.name].taken_over)
+            inspect.unwrap(promote)(here.addresses, without_answer, wait_timeout=patience)
+            self._check(self._programs.current, before)
+
+        self.promoters.append(self._programs.start(name, here, command))
+        return self.promoters[-1]
+
+    def _check(self, program: Program, before: int) -> None:
+        """A command that ends well has named the last transaction that the site took over with."""
+        said = program.said[0]
+        named = re.search(r"transaction (\w{16})", said)
+        tid = Z64 if named is None else bytes.fromhex(named[1])
+        taken_over = [each.tid for each in self._past.holdings[program.home.name].taken_over[before:]]
+        if "up to" in said and tid not in taken_over:
+            has = ", ".join(each.hex() for each in taken_over) or "nothing"
+            raise Violation(f"{program.name} names {tid.hex()}, and the site has taken over with {has}")

@@ -1,0 +1,217 @@
+"""What was ever committed at either site, whatever packs have removed since, and what a site may hold of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from raftstorage.node.engine.api import Pack, Packed, Position, add_page
+from raftstorage.node.engine.reading import LAST
+from raftstorage.node.engine.state import Engine
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64, after
+
+from tests.simulation.records import named
+from tests.simulation.world import Violation, World
+
+ALL_BYTES = 1 << 20
+
+
+class Revision(NamedTuple):
+    """`data` None: a deletion."""
+
+    serial: bytes
+    data: bytes | None
+    blob: bytes | None = None
+
+
+@dataclass(eq=False)
+class Moment:
+    """A transaction, and the database right behind it. `previous` None: the empty database."""
+
+    tid: bytes = Z64
+    previous: Moment | None = None
+    identity: bytes = b""
+    records: dict[bytes, Revision] = field(default_factory=dict)
+    state: dict[bytes, Revision] = field(default_factory=dict)
+
+    def back(self) -> Iterator[Moment]:
+        """This one, and all that have led to it."""
+        moment: Moment | None = self
+        while moment is not None:
+            yield moment
+            moment = moment.previous
+
+    def comes_of(self, other: Moment) -> bool:
+        return next(each for each in self.back() if each.tid <= other.tid) is other
+
+    def reachable(self) -> list[bytes]:
+        found = [Z64] if self.state else []
+        for oid in found:
+            found += [each for each in named(self.state[oid].data or b"") if each not in found]
+        return found
+
+
+@dataclass
+class Holding:
+    """What a site has, as of its newest entry. `taken_over`: its last transaction at each promotion."""
+
+    name: str
+    last: Moment
+    standing: pb.Standing = field(default_factory=pb.Standing)
+    pack: Pack = field(default_factory=Pack)
+    collected_after: Moment | None = None  # its last transaction when a pack last removed garbage
+    readable: bool = True
+    missed: bool = False  # a pack at the other site has not waited for it
+    taken_over: list[Moment] = field(default_factory=list)
+
+    @property
+    def packed(self) -> bytes:
+        return self.pack.tid
+
+
+class Past:
+    """Hears of each entry of both sites. What is broken goes to the world's errors."""
+
+    def __init__(self, world: World, first: str, second: str) -> None:
+        self._world = world
+        self.first = first
+        self.moments = {Z64: Moment()}
+        self.holdings = {name: Holding(name, self.moments[Z64]) for name in (first, second)}
+        self.writing = {first}  # sites that may take writes; both only after a promotion without an answer
+        self.given_up: list[Moment] = []  # by such promotions: what came after these at the site that was left
+        self.collected: set[bytes] = set()  # at either site
+        self.brought = self.packs = 0
+        self.on_stop: Callable[[], object] = lambda: None
+
+    def applied(self, name: str, engine: Engine) -> None:
+        here = self.holdings[name]
+        (there,) = (each for each in self.holdings.values() if each is not here)
+        try:
+            self._applied(here, there, engine)
+        except Violation as violation:
+            self._world.errors.append(f"site {name} {violation}")
+
+    def _applied(self, here: Holding, there: Holding, engine: Engine) -> None:
+        if engine.last_tid != here.last.tid:
+            here.last = (self._brought if here.standing.following else self._committed)(here, there, engine)
+        elif engine.standing == here.standing and engine.pack == here.pack:
+            return
+        if here.standing.following and engine.packed != here.packed:
+            self.packs += 1
+            if engine.packed > there.packed:
+                raise Violation(f"is packed to {engine.packed.hex()}, further than the site that it follows")
+        if here.standing.following and engine.readable:
+            self._check_state(here, engine)
+            for moment in () if here.readable else here.last.back():
+                _check_earlier(moment, engine)
+        if engine.pack.objects and engine.pack != here.pack:
+            here.collected_after = here.last
+            self.collected |= {oid for oid in here.last.state if engine.current_serial(oid) is None}
+        here.pack, here.readable = engine.pack, engine.readable
+        if engine.standing != here.standing:
+            self._stands(here, there, engine.standing)
+
+    def _committed(self, here: Holding, there: Holding, engine: Engine) -> Moment:
+        if here.name not in self.writing:
+            raise Violation(f"commits {engine.last_tid.hex()}, and is not the one that is written to")
+        found, records = _newest(engine)
+        if any(each.identity == found.description for each in here.last.back()):
+            raise Violation(f"commits {found.description!r} twice")
+        moment = Moment(found.tid, here.last, found.description, records, here.last.state | records)
+        for oid in moment.reachable():
+            if moment.state[oid].data is not None and engine.current_serial(oid) is None:
+                if not b"" < found.user <= engine.packed.hex().encode():  # else a pack has overtaken an undo
+                    raise Violation(f"has lost {oid.hex()}, to which {found.tid.hex()} refers")
+                moment.state[oid] = Revision(found.tid, None)
+        self.moments[found.tid] = moment
+        return moment
+
+    def _brought(self, here: Holding, there: Holding, engine: Engine) -> Moment:
+        """The next one of the other site, all of it; unless it has been said that a pack has not waited."""
+        found, records = _newest(engine)
+        moment, tid = self.moments.get(found.tid), found.tid.hex()
+        if moment is None or not there.last.comes_of(moment) or not moment.comes_of(here.last):
+            raise Violation(f"follows with {tid}, which is not of the other one's past")
+        assert moment.previous is not None
+        if moment.previous is not here.last and moment.previous.tid > here.standing.whole_from:
+            raise Violation(f"has {tid}, and lacks {moment.previous.tid.hex()}")
+        fits = (
+            records.items() <= moment.records.items()
+            if found.tid <= here.standing.whole_from
+            else records == moment.records
+        )
+        if not fits or (records and found.description != moment.identity):
+            raise Violation(f"has another {tid} than the other one")
+        self.brought += 1
+        return moment
+
+    def _check_state(self, here: Holding, engine: Engine) -> None:
+        """Only garbage may be missing. What a pack that did not wait has removed may be left."""
+        needed = set(here.last.reachable())
+        for oid, wanted in here.last.state.items():
+            if here.missed and (oid not in needed or wanted.data is None):
+                continue
+            try:
+                found = engine.load_before(oid, LAST)
+            except KeyError:
+                found = None
+            if found is None or found.data is None:
+                if oid in needed and wanted.data is not None:
+                    raise Violation(f"refers to {oid.hex()} at {here.last.tid.hex()}, and does not have it")
+            elif (found.serial, found.data) != wanted[:2]:
+                raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at {here.last.tid.hex()}")
+
+    def _stands(self, here: Holding, there: Holding, now: pb.Standing) -> None:
+        before, here.standing = here.standing, now
+        here.missed |= bool(now.whole_from)
+        if _role(now) != _role(before):
+            self._world.say(f"-- site {here.name} {_role(now)} at {here.last.tid.hex()}")
+        if now.stopped and not before.stopped:
+            self.on_stop()
+        if now.following or now.stopped:
+            self.writing.discard(here.name)
+            return
+        if before.following or before.stopped:
+            self.writing.add(here.name)
+            here.taken_over.append(here.last)
+            if now.site:
+                self.given_up.append(here.last)
+            elif there.last is not here.last and there.last.comes_of(here.last):
+                raise Violation(f"takes over as planned, and lacks {there.last.tid.hex()}")
+        if not now.site and there.name in self.writing:
+            raise Violation("takes writes, and does not say that the other one may do so, too")
+
+
+def _check_earlier(moment: Moment, engine: Engine) -> None:
+    """As far as a walk from the root comes before it meets a pack."""
+    for oid in moment.reachable():
+        try:
+            found = engine.load_before(oid, after(moment.tid))
+        except (KeyError, Packed):
+            return
+        if found is not None and moment.state[oid].data and found.serial != moment.state[oid].serial:
+            raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at the earlier {moment.tid.hex()}")
+
+
+def _role(standing: pb.Standing) -> str:
+    if standing.following or standing.stopped:
+        return "follows" if standing.following else "has stopped"
+    return "takes writes, without the other one's answer" if standing.site else "takes writes"
+
+
+def _newest(engine: Engine) -> tuple[pb.CommittedTransaction, dict[bytes, Revision]]:
+    """The last transaction, and its records."""
+    tid, found = engine.last_tid, list[pb.CommittedTransaction]()
+    at: Position | None = Position(tid)
+    while at is not None:
+        skip = at.skip
+        page, at = engine.transactions(tid, tid, ALL_BYTES, skip)
+        add_page(found, page, skip)
+    found.append(pb.CommittedTransaction(tid=tid))  # a pack may have left nothing of it
+    records = {}
+    for each in found[0].records:
+        blob = engine.load_blob(each.oid, tid, 0, ALL_BYTES)[0] if each.HasField("blob") else None
+        records[each.oid] = Revision(tid, None if each.no_data else each.data, blob)
+    return found[0], records

@@ -1,0 +1,191 @@
+"""Programs that block, as users run them: the client's own code, with the world's time, threads and network."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import logging
+import os
+import random
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
+from types import ModuleType, SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from greenlet import getcurrent
+from raftstorage.client.cluster import client_metrics, loop, replica_stream, replicas
+from raftstorage.ops import console
+from raftstorage.ops.command_error import CommandError
+
+from tests.simulation.client import metrics
+from tests.simulation.node import EPOCH, KILLED
+from tests.simulation.sites import threads
+from tests.simulation.sites.site import Site
+from tests.simulation.sites.threads import SimThread
+from tests.simulation.world import Exit, SimLoop, Violation, World
+
+#: Modules whose names begin so run in programs.
+OF_PROGRAMS = ("raftstorage.client.", "raftstorage.ops.commands.")
+
+
+class Program:
+    """A process beside the nodes of `home`. `status`: None while it runs. `said`: what it has printed."""
+
+    def __init__(self, programs: Programs, name: str, home: Site, main: Callable[[], object]) -> None:
+        self.name = name
+        self.home = home
+        self.status: int | None = None
+        self.said: list[str] = []
+        self.threads: list[SimThread] = []
+        self._world = programs.world
+        self._sites = programs.sites
+        self.loop = self._world.new_loop(name, self.end)
+        self._world.say(f"{name} starts")
+        self.start_thread(lambda: self._run(main))
+
+    def start_thread(self, work: Callable[[], object]) -> None:
+        self.threads.append(SimThread(self.loop, work))
+
+    def _run(self, main: Callable[[], object]) -> None:
+        try:
+            main()
+        except CommandError as error:
+            self.say(str(error))
+            raise Exit(error.exit_code) from None
+        except Violation:
+            raise
+        except Exception as error:
+            if console._is_storage_error(error):
+                self.say(str(error))
+                raise Exit(1) from None
+            raise Violation(f"{self.name} fails: {_told(error)}") from error
+        raise Exit(0)
+
+    def say(self, line: str) -> None:
+        self.said.append(line)
+        self._world.say(f"{self.name}: {line}")
+
+    def pause(self, seconds: float) -> None:
+        if self.status is None and not self.loop.paused:
+            self._world.say(f"!! {self.name} is paused for {seconds:.3f} s")
+            self.loop.paused = True
+            self._world.after(seconds, lambda: setattr(self.loop, "paused", False))
+
+    def end(self, status: int = KILLED) -> None:
+        if self.status is None:
+            self.status = status
+            self._world.say(f"{self.name} {'is killed' if status == KILLED else f'exits with status {status}'}")
+            self._world.drop(self.loop)
+            for site in self._sites:
+                site.network.broke(self.name)
+
+    def dial(self, address: str) -> AbstractAsyncContextManager[Any]:
+        (site,) = (each for each in self._sites if each.has(address))
+        return (site.network if site is self.home else site.line).dial(self.name, self.loop, address)
+
+
+class Programs:
+    """All that ever ran."""
+
+    def __init__(self, world: World, sites: Sequence[Site]) -> None:
+        self.world = world
+        self.sites = sites
+        self._by_loop: dict[SimLoop, Program] = {}
+
+    def start(self, name: str, home: Site, main: Callable[[], object]) -> Program:
+        program = Program(self, name, home, main)
+        self._by_loop[program.loop] = program
+        return program
+
+    @property
+    def current(self) -> Program:
+        running = asyncio.get_running_loop()
+        assert isinstance(running, SimLoop)
+        return self._by_loop[running]
+
+    @contextmanager
+    def in_simulation(self) -> Iterator[None]:
+        """Whichever of the client's modules names something of the real world gets the simulated one."""
+        substitutes = {id(real): simulated for real, simulated in self._substitutes().items()}
+        log = _Log(self)
+        with ExitStack() as stack:
+            stack.enter_context(mock.patch.object(os, "urandom", self.world.random("urandom").randbytes))
+            for module in [each for name, each in sys.modules.items() if name.startswith(OF_PROGRAMS)]:
+                names = vars(module)
+                found = {name: substitutes[id(each)] for name, each in names.items() if id(each) in substitutes}
+                found |= {name: log for name, each in names.items() if isinstance(each, logging.Logger)}
+                stack.callback(names.update, {name: names[name] for name in found})
+                names.update(found)
+            stack.callback(self._abandon)
+            yield
+
+    def _substitutes(self) -> Mapping[object, object]:
+        world, seeds, surroundings = self.world, self.world.random("programs"), replicas.Surroundings
+
+        shared = metrics()
+
+        def now() -> float:
+            return world.now
+
+        def thread(target: Callable[[], object], name: str, daemon: bool) -> object:
+            return SimpleNamespace(start=lambda: self.current.start_thread(target))
+
+        waits = {name: getattr(threads, name) for name in ("Condition", "Event", "Lock", "RLock")}
+        return {
+            time: _like(time, monotonic=now, perf_counter=now, time=lambda: EPOCH + now(), sleep=threads.sleep),
+            threading: _like(threading, Thread=thread, **waits),
+            _thread: _like(_thread, allocate_lock=threads.Lock),
+            asyncio: _like(asyncio, run_coroutine_threadsafe=_run_coroutine),
+            random: _like(random, Random=lambda: random.Random(seeds.random())),
+            loop.shared_loop: lambda lends=False: self.current.loop,
+            loop.LoopUse: lambda: SimpleNamespace(end=lambda: None),
+            loop.in_loop_thread: lambda: not isinstance(getcurrent(), SimThread),
+            surroundings: lambda *given: surroundings(*given, clock=now),  # type: ignore[misc]
+            replica_stream.dial: lambda address, access: self.current.dial(address),
+            client_metrics.Metrics: lambda name, registry: shared,
+            console.echo: lambda line: self.current.say(line),
+        }
+
+    def _abandon(self) -> None:
+        self.world.silence()
+        for program in self._by_loop.values():
+            for thread in program.threads:
+                with suppress(Exception):  # whatever a process that is gone would have done
+                    program.loop.run(thread.abandon)
+
+
+class _Log(logging.Logger):
+    """The logger of all programs. An error with a traceback is one that the code did not expect."""
+
+    def __init__(self, programs: Programs) -> None:
+        super().__init__("programs")
+        self._programs = programs
+
+    def isEnabledFor(self, level: int) -> bool:
+        return level >= logging.WARNING
+
+    def handle(self, record: logging.LogRecord) -> None:
+        name, world = self._programs.current.name, self._programs.world
+        world.say(f"{name} warns: {record.getMessage()}")
+        if record.exc_info:
+            world.errors.append(f"{name} does not expect {_told(record.exc_info[1])}")
+
+
+def _like(module: ModuleType, **others: object) -> object:
+    return SimpleNamespace(**vars(module) | others)
+
+
+def _run_coroutine(work: Coroutine[Any, Any, None], on: SimLoop) -> object:
+    over = threads.Event()
+    on.create_task(work).add_done_callback(lambda task: over.set())
+    return SimpleNamespace(result=over.wait)
+
+
+def _told(error: BaseException | None) -> str:
+    assert error is not None
+    return f"{error!r} in {', '.join(frame.name for frame in traceback.extract_tb(error.__traceback__)[-5:])}"

@@ -1,0 +1,289 @@
+"""One run: a site is followed, the other one takes over, perhaps back and forth; then peace."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+from raftstorage.client.blobs import directory
+from raftstorage.client.flows import bodies
+from raftstorage.client.sites import follower
+from raftstorage.client.storage import blob_copies, bulk, oid_ranges, reader_at
+
+from tests.simulation.faults import LEADER, Fault
+from tests.simulation.mutants_of_sites import BY_NAME
+from tests.simulation.node import WAIT_SECONDS
+from tests.simulation.sites.administrator import Administrator
+from tests.simulation.sites.applications import Application, Reader, Told, Writer
+from tests.simulation.sites.mishaps import Mishaps
+from tests.simulation.sites.past import Holding, Past
+from tests.simulation.sites.programs import Program, Programs
+from tests.simulation.sites.site import Site
+from tests.simulation.world import Trace, Violation, World
+from tests.unit.engine.commands import everything
+
+#: For whatever has to come about once nothing breaks any more.
+PEACE_SECONDS = 60.0
+#: Between two changes of the site.
+WORK_SECONDS = (1.0, 8.0)
+#: Promotions that may fail before nothing breaks any more.
+TRIES = 4
+#: How often a run looks whether something has come about.
+LOOK_SECONDS = 0.02
+#: The client's sizes and times, and what a run may have in their place: its transactions are few and small.
+SCALED = (
+    (reader_at, "PAGE_BYTES", (200, 1000, 1 << 20)),
+    (bodies, "PART_BYTES", (300, 1 << 18)),
+    (bulk, "WINDOW_TRANSACTIONS", (3, 64)),
+    (blob_copies, "BLOB_CHUNK_BYTES", (40,)),
+    (oid_ranges, "FIRST_RANGE", (4,)),
+    (oid_ranges, "LARGEST_RANGE", (16,)),
+    (follower, "TELL_SECONDS", (0.5, 2.0)),
+    (follower, "AT_MOST", (2.0,)),
+    (follower, "SILENT_SECONDS", (4.0,)),
+    (directory, "sync", (lambda descriptor: None,)),
+)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    failure: str
+    digest: str
+    counts: Counter[str]
+
+
+class TwoSites:
+    def __init__(self, seed: int, trace: Trace | None = None) -> None:
+        self.world = world = World(f"sites {seed}", trace)
+        self._rng = rng = world.random("run")
+        waits = rng.choice((WAIT_SECONDS, 1000.0))
+        self._sites = [
+            Site(world, name, rng, [f"writer-{name}", f"reader-{name}", f"follow-{name}0"], waits) for name in "ab"
+        ]
+        self._old, self._new = self._sites  # the one that is written to, and the one that follows it
+        self._past = Past(world, "a", "b")
+        for site in self._sites:
+            site.watcher.applied_first = partial(self._past.applied, site.name)
+        self._told = Told()
+        self._programs = Programs(world, self._sites)
+        self._administrator = Administrator(self._programs, self._past)
+        self._mishaps = Mishaps(world, self._sites, self._administrator.followers)
+        self._applications: dict[Application, Program] = {}
+        self._at_work = True
+
+    def run(self) -> Outcome:
+        """Violation ends in the outcome."""
+        failure = ""
+        try:
+            with self.world.lasting(), self._scaled(), self._programs.in_simulation():
+                self._run()
+        except Violation as violation:
+            failure = str(violation)
+        past, counts = self._past, self._told.counts
+        counts.update(
+            {
+                "commits": len(self._told.acknowledged),
+                "transactions brought": past.brought,
+                "packs brought": past.packs,
+                "promotions": sum(len(each.taken_over) for each in past.holdings.values()),
+                "without an answer": len(past.given_up),
+                "changes of members": sum(site.operator.changes for site in self._sites),
+                "snapshots": sum(site.watcher.snapshots for site in self._sites),
+            }
+        )
+        return Outcome(failure, self.world.digest, counts)
+
+    @contextmanager
+    def _scaled(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            for module, name, values in SCALED:
+                stack.enter_context(mock.patch.object(module, name, self._rng.choice(values)))
+            yield
+
+    def _run(self) -> None:
+        rng, (first, second) = self._rng, self._sites
+        for site in self._sites:
+            site.start()
+        self._start(Writer, first, rng.choice(([first], self._sites)))
+        self._expect(lambda: bool(self._told.acknowledged), "the first site does not start")
+        self._wait(rng.choice((0.0, 4.0)))  # the first copy may be of a database that was packed
+        self._administrator.follow(first, second)
+        self._expect(lambda: bool(self._holding(second).standing.following), "the second site does not follow")
+        self._mishaps.begin()
+        self._start(Writer, second, rng.sample(self._sites, 2))
+        self._start(Reader, first, rng.choice(([first], rng.sample(self._sites, 2))))
+        self._start(Reader, second, [second])
+        for _ in range(rng.choice((0, 1, 1, 2, 3))):
+            self._wait(rng.uniform(*WORK_SECONDS))
+            if not self._holding(self._new).standing.following:
+                break
+            self._change()
+        self._wait(rng.uniform(*WORK_SECONDS))
+        self._end()
+
+    def _start(self, kind: type[Application], home: Site, sites: list[Site]) -> None:
+        name = f"{kind.__name__.lower()}-{home.name}"
+        application = kind(
+            self.world, name, self._past, self._told, self._folder, [each.addresses for each in sites]
+        )
+        self._applications[application] = self._programs.start(
+            name, home, lambda: application.run(lambda: self._at_work)
+        )
+
+    def _holding(self, site: Site) -> Holding:
+        return self._past.holdings[site.name]
+
+    def _wait(self, seconds: float, done: Callable[[], bool] = bool) -> bool:
+        end = self.world.now + seconds
+        while not done() and self.world.now < end:
+            self.world.run(min(end, self.world.now + LOOK_SECONDS))
+        return done()
+
+    def _expect(self, done: Callable[[], bool], otherwise: str) -> None:
+        if not self._wait(PEACE_SECONDS, done):
+            raise Violation(otherwise)
+
+    # ---- changes of the site -------------------------------------------------------------------------
+
+    def _change(self) -> None:
+        """Promotes the site that follows, until that has worked; the other one is to follow it."""
+        rng, old, new = self._rng, self._old, self._new
+        without_answer = rng.random() < 0.35
+        if rng.random() < 0.4:
+            self._rest(rng.uniform(2.0, 10.0))
+        if without_answer:
+            self._lose(old)
+        for _ in range(TRIES):
+            if not self._is_promoted():
+                self._try_to_promote(without_answer)
+        if not self._is_promoted():
+            self._peace()
+        for _ in range(TRIES):
+            if not self._is_promoted():
+                self._await([self._administrator.promote(new)])
+        if not self._is_promoted():
+            raise Violation(f"site {new.name} cannot be promoted though all is well")
+        self._old, self._new = new, old
+        self._wait(rng.choice((0.0, 2.0)))
+        self._administrator.follow(new, old)
+
+    def _rest(self, seconds: float) -> None:
+        """Without commits packs come up to the last transaction, and a site that is left has none of its own."""
+        for each in self._applications:
+            if isinstance(each, Writer):
+                each.rests_until = self.world.now + seconds
+        self._wait(self._rng.uniform(0.0, 2.0))
+
+    def _is_promoted(self) -> bool:
+        return self._new.name in self._past.writing
+
+    def _lose(self, site: Site) -> None:
+        """For those at the other one, a little before they give up on it, or while they do."""
+        rng = self._rng
+        at, seconds = rng.choice((0.0, rng.uniform(0.0, 1.0))), rng.uniform(1.0, 12.0)
+        if rng.random() < 0.6:
+            self.world.after(at, lambda: self._mishaps.break_line(seconds))
+        else:
+            site.breaker.plan([Fault(at, "cut the power of", (), seconds)])
+
+    def _try_to_promote(self, without_answer: bool) -> None:
+        """Something happens half way: at some time, or when the other site has just stopped."""
+        rng, promote = self._rng, partial(self._administrator.promote, self._new, without_answer=without_answer)
+        first, trip = promote(), self._new.line.weather.delay[1]
+        awaited, seconds = [first], rng.uniform(0.5, 4.0)
+
+        def overtake(seconds: float) -> None:
+            if late := [each for each in self._administrator.followers.values() if rng.random() < 0.2]:
+                late[0].pause(seconds)
+            first.pause(seconds)
+            awaited[:] = [promote()]
+
+        mishap: Callable[[], object] = rng.choice(
+            (
+                lambda: None,
+                first.end,
+                partial(first.pause, seconds),
+                partial(overtake, seconds),
+                partial(overtake, 10 + 3 * seconds),  # perhaps until the site has changed again
+                lambda: awaited.append(promote()),
+                partial(self._mishaps.break_line, seconds),
+                partial(rng.choice(self._sites).breaker.plan, [Fault(0.0, "kill", (LEADER,), seconds)]),
+            )
+        )
+        if rng.random() < 0.5:
+            self._past.on_stop = lambda: self.world.after(rng.uniform(0.0, 4 * trip), mishap)
+        else:
+            self._wait(rng.uniform(0.0, 30 * trip))
+            mishap()
+        self._await(awaited)
+        self._past.on_stop = lambda: None
+
+    def _await(self, programs: list[Program]) -> None:
+        if not self._wait(3 * PEACE_SECONDS, lambda: all(each.status is not None for each in programs)):
+            raise Violation("a promotion never ends")
+        self._wait(self._rng.choice((0.1, 1.0)))
+
+    # ---- the end -------------------------------------------------------------------------------------
+
+    def _peace(self) -> None:
+        self.world.say("-- peace")
+        self._mishaps.end()
+
+    def _end(self) -> None:
+        self._peace()
+        self._await(self._administrator.promoters)
+        written, other = self._holding(self._old), self._holding(self._new)
+        self._expect(lambda: not written.standing.site, "the site that was left is never told")
+        last = written.last
+        self._expect(lambda: written.last is not last, "nothing is committed after all faults")
+        last, both = written.last, [each for each in self._applications if len(each.sites) > 1]
+        self._expect(lambda: all(each.seen.comes_of(last) for each in both), "a client does not go over")
+        self._at_work = False
+        self._expect(
+            lambda: all(each.status is not None for each in self._applications.values()), "a call never ends"
+        )
+        if failed := [each for each in self._applications.values() if each.status]:
+            raise Violation(f"{failed[0].name} fails: {failed[0].said[-1]}")
+        self._told.check(self._past, written.last)
+        self._expect(partial(self._is_at_rest, self._old), "the site that is written to does not come to rest")
+        is_given_up = other.standing.stopped and self._past.moments[other.standing.common] in self._past.given_up
+        if not written.last.comes_of(other.last):
+            if not is_given_up:
+                raise Violation("the site that was left has transactions of its own, and does not say which")
+            return
+        if is_given_up and other.collected_after is other.last:  # then it may not follow
+            return
+        self._expect(lambda: other.last is written.last and other.readable, "the other site does not catch up")
+        self._expect(partial(self._is_at_rest, self._new), "the site that follows does not come to rest")
+        self._check_equal()
+
+    def _is_at_rest(self, site: Site) -> bool:
+        """All members have applied the same, and no pack is under way."""
+        nodes = site.members()
+        if not all(node.up for node in nodes) or len({node.engine.applied_index for node in nodes}) > 1:
+            return False
+        return all(node.engine.pack_state().phase in ("", "done") for node in nodes)
+
+    def _check_equal(self) -> None:
+        """Each site has what the other one has, history included, if every pack has come with the feed."""
+        for site in self._sites:
+            site.watcher.check_equal()
+
+        def same() -> bool:
+            one, other = (everything(site.members()[0].engine) for site in self._sites)
+            return one == other
+
+        if not any(each.missed or each.taken_over for each in self._past.holdings.values()):
+            self._expect(same, "the sites do not come to have the same")
+
+
+def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
+    with BY_NAME[mutant]() if mutant else nullcontext():
+        return TwoSites(seed, trace).run()

@@ -1,0 +1,149 @@
+"""One of the two clusters: its nodes, its network, its end of the line, and who breaks them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Any
+
+from raftstorage.node.engine.state import Engine
+from raftstorage.node.versions import FEATURE_LEVEL
+
+from tests.simulation.breaker import Breaker
+from tests.simulation.network import Network
+from tests.simulation.node import SimNode
+from tests.simulation.operator import Operator
+from tests.simulation.watcher import Watcher
+from tests.simulation.world import SimLoop, World
+
+PACK_SLICE_SECONDS = 0.02
+
+
+class Quarter(World):
+    """The world as one site has it: nodes of both have the same names, and must not draw the same numbers."""
+
+    def __init__(self, whole: World, name: str) -> None:
+        self._whole = whole
+        self._name = name
+        self.seed = f"{whole.seed}/{name}"
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._whole, name)
+
+    @property
+    def now(self) -> float:  # type: ignore[override]
+        return self._whole.now
+
+    def say(self, line: str) -> None:
+        self._whole.say(f"{self._name}: {line}")
+
+    def after(self, delay: float, do: Callable[[], object]) -> None:
+        self._whole.after(delay, do)
+
+    def new_loop(self, name: str, ended: Callable[[int], None]) -> SimLoop:
+        return self._whole.new_loop(f"{self._name}: {name}", ended)
+
+
+class Line(Network):
+    """To a site's nodes, for programs at the other one."""
+
+    is_broken = False
+
+    def is_cut(self, a: str, b: str) -> bool:
+        return self.is_broken
+
+    def reset_all(self) -> None:
+        for pipe in list(self._pipes):
+            pipe.reset()
+
+
+class Near(Network):
+    """Within a site. The end of a node is one for the streams over the line, too."""
+
+    def __init__(self, world: World, line: Line) -> None:
+        super().__init__(world)
+        self.hosts = line.hosts
+        self._line = line
+
+    def broke(self, name: str) -> None:
+        super().broke(name)
+        self._line.broke(name)
+
+
+class SiteNode(SimNode):
+    tick_seconds = 0.1  # runs are long
+    level = FEATURE_LEVEL
+
+    def belong_to(self, cluster_id: str) -> None:
+        self._identity = replace(self._identity, cluster_id=cluster_id)
+        self.names_histories = True
+
+    def _open(self) -> None:
+        """A pack lasts long enough for something to happen meanwhile."""
+        super()._open()
+        packs, go_on = self.service._packs, self.service._packs._go_on
+        packs._go_on = lambda seconds: go_on(seconds + PACK_SLICE_SECONDS)  # type: ignore[method-assign]
+
+
+class SiteWatcher(Watcher):
+    """Calls `applied` behind each entry, with the engine of the node that is the first to apply it."""
+
+    applied_first: Callable[[Engine], None]
+    _newest = 0
+
+    def state(self, node: SimNode) -> None:
+        super().state(node)
+        if node.engine.applied_index > self._newest:
+            self._newest = node.engine.applied_index
+            self.applied_first(node.engine)
+
+
+class Site:
+    """`name`: a hexadecimal digit. `programs`: names of those that run here. `pack_wait_seconds`: for copies."""
+
+    def __init__(
+        self, whole: World, name: str, rng: random.Random, programs: Iterable[str], pack_wait_seconds: float
+    ) -> None:
+        self.name = name
+        self.cluster_id = name * 32
+        self._world = world = Quarter(whole, name)
+        self._pack_wait_seconds = pack_wait_seconds
+        self._clock_offset = rng.choice((0.0, 0.0, -2.0, 2.0))
+        self.line = Line(Quarter(whole, f"line to {name}"))
+        self.network = Near(world, self.line)
+        self.founders = {node: f"{name}{node}:1" for node in range(1, rng.choice((1, 3, 3, 3)) + 1)}
+        self.watcher = SiteWatcher(world, list(self.founders))
+        self.nodes = self.watcher.nodes
+        self.breaker = Breaker(world, self.network, self.nodes, programs)
+        self.operator = Operator(world, self.nodes, self._admitted, f"{name}-new")
+        self.breaker.change_members = self.operator.change
+
+    def start(self) -> None:
+        for node_id, address in self.founders.items():
+            self._start_node(node_id, address, self.founders)
+
+    def _admitted(self, node_id: int, address: str) -> None:
+        self._start_node(node_id, address, {})
+
+    def _start_node(self, node_id: int, address: str, founders: dict[int, str]) -> None:
+        node = self.nodes[node_id] = SiteNode(node_id, address, self._world, self.network, founders, self.watcher)
+        node.belong_to(self.cluster_id)
+        node.clock_offset, node.pack_wait_seconds = self._clock_offset, self._pack_wait_seconds
+        self.breaker.came(node)
+        node.start()
+
+    def has(self, address: str) -> bool:
+        return address.startswith(self.name)
+
+    @property
+    def addresses(self) -> str:
+        """As users name it."""
+        return ",".join(self.founders.values())
+
+    def members(self) -> list[SimNode]:
+        """Starts one that a leader has let in, and has not lived to tell."""
+        for member in self.watcher.members.newest.members:
+            if member.node_id not in self.nodes:
+                self._admitted(member.node_id, member.address)
+        return [self.nodes[node_id] for node_id in sorted(self.watcher.members.newest.ids)]

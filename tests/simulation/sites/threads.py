@@ -1,0 +1,162 @@
+"""Threads of simulated processes, and what they wait for: `threading`, on greenlets.
+
+A thread runs within a turn of its process's loop, until it waits. So it stands still while the process is paused,
+and never goes on when that is killed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from greenlet import GreenletExit, getcurrent, greenlet
+
+from tests.simulation.world import SimLoop
+
+Found = TypeVar("Found")
+
+
+class SimThread(greenlet):
+    """Begins in the next turn of `loop`. What `work` raises is raised there."""
+
+    def __init__(self, loop: SimLoop, work: Callable[[], object]) -> None:
+        world = getcurrent()
+        while world.parent is not None:
+            world = world.parent
+        super().__init__(work, world)
+        self.loop = loop
+        self._abandoned = False
+        loop.call_soon(self.switch)
+
+    def wait(self, seconds: float | None) -> None:
+        """Until somebody calls `wake`, or they are over. It may end sooner."""
+        if self._abandoned:
+            raise GreenletExit
+        timer = None if seconds is None else self.loop.call_later(seconds, self._go_on)
+        assert self.parent is not None
+        self.parent.switch()
+        if timer is not None:
+            timer.cancel()
+
+    def wake(self) -> None:
+        self.loop.call_soon(self._go_on)
+
+    def _go_on(self) -> None:
+        if self:
+            self.switch()
+
+    def abandon(self) -> None:
+        """When the run is over: unwinds the stack, which the interpreter would keep for ever."""
+        self._abandoned = True
+        if self:
+            self.throw()
+
+
+def current() -> SimThread:
+    thread = getcurrent()
+    assert isinstance(thread, SimThread), "a loop must never wait"
+    return thread
+
+
+class Waiting:
+    """Threads that wait for something to come about."""
+
+    def __init__(self) -> None:
+        self._threads: list[SimThread] = []
+
+    def until(self, condition: Callable[[], Found], seconds: float | None = None) -> Found:
+        """What `condition` says in the end."""
+        if found := condition():
+            return found
+        thread = current()
+        end = None if seconds is None else thread.loop.time() + seconds
+        while not found and (end is None or thread.loop.time() < end):
+            self._threads.append(thread)
+            thread.wait(None if end is None else end - thread.loop.time())
+            self._threads.remove(thread)
+            found = condition()
+        return found
+
+    def wake(self) -> None:
+        for thread in self._threads:
+            thread.wake()
+
+
+def sleep(seconds: float) -> None:
+    Waiting().until(bool, seconds)
+
+
+class Event:
+    def __init__(self) -> None:
+        self._set = False
+        self._waiting = Waiting()
+
+    def is_set(self) -> bool:
+        return self._set
+
+    def set(self) -> None:
+        self._set = True
+        self._waiting.wake()
+
+    def clear(self) -> None:
+        self._set = False
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self._waiting.until(self.is_set, timeout)
+
+
+class Lock:
+    def __init__(self) -> None:
+        self.depth = 0
+        self._owner: greenlet | None = None
+        self._waiting = Waiting()
+
+    def _is_free(self) -> bool:
+        return not self.depth
+
+    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        if not (self._is_free() or (blocking and self._waiting.until(self._is_free, timeout))):
+            return False
+        self._owner = getcurrent()
+        self.depth += 1
+        return True
+
+    def release(self) -> None:
+        self.depth -= 1
+        self._waiting.wake()
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+class RLock(Lock):
+    def _is_free(self) -> bool:
+        return self.depth <= 0 or self._owner is getcurrent()
+
+
+class Condition:
+    def __init__(self, lock: Lock | None = None) -> None:
+        self._lock = lock or RLock()
+        self._waiting = Waiting()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+    def wait_for(self, predicate: Callable[[], Found], timeout: float | None = None) -> Found:
+        depth, self._lock.depth = self._lock.depth, 1
+        self._lock.release()
+        self._waiting.until(predicate, timeout)
+        self._lock.acquire()
+        self._lock.depth = depth
+        return predicate()
+
+    def notify_all(self) -> None:
+        self._waiting.wake()
+
+    notify = notify_all
