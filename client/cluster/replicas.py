@@ -268,7 +268,8 @@ class Replicas:
             self.cluster_id, self.history = theirs.cluster_id, theirs.leader.history
         where, has_ids = ",".join(other.addresses), theirs.lineage.without_ids <= self._came
         if mine is not None and self._started and not (has_ids and has_all(theirs, self._written or mine)):
-            common, seen = theirs.standing.common, self._feed.newest
+            seen = self._feed.newest
+            common = theirs.standing.common or seen  # the first site has all that one has shown which follows it
             gone = f"; it lacks what was seen after that, up to {seen.hex()}" if seen > common else ""
             log.warning("going over to %s, which has taken over at transaction %s%s", where, common.hex(), gone)
             self._set_back(common, has_ids=has_ids)

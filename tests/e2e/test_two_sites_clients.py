@@ -269,6 +269,17 @@ def test_an_empty_cluster_in_the_lost_sites_place_is_passed_over(sites: Sites) -
     assert sites.storage().load(z64)[0] == b"1"
 
 
+def test_a_client_of_a_cluster_that_begins_to_follow(
+    start_cluster: Callable[..., Any], wait_for: Callable[..., Any]
+) -> None:
+    """It has found both empty. The site that it goes to was never promoted, and names no common transaction."""
+    first, second = start_cluster(1, DistantCluster), start_cluster(nodes=1)
+    with closing(ClientStorage(second.addresses, other_site=first.addresses)) as storage, ExitStack() as close:
+        sites = Sites(first, second, close)
+        wait_for(lambda: not sites.is_at_second(storage), "the client to go over")
+        assert storage.lastTransaction() == z64
+
+
 def test_the_node_that_was_named_of_the_other_site_is_down(
     start_cluster: Callable[..., LocalCluster], wait_for: Callable[..., Any]
 ) -> None:
