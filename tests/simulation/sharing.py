@@ -10,25 +10,18 @@ are simulated.
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
-import logging
-import os
-import sys
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial, partialmethod
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Any
 from unittest import mock
 
-import typer
 from raftstorage.client.cluster.embedded import Embedded
 from raftstorage.client.cluster.embedded_replica import LocalReplicas
 from raftstorage.node.directory.disk_space import DiskWatcher
@@ -47,6 +40,7 @@ from tests.simulation.blobs import Ledger
 from tests.simulation.checks import Broken, check_all
 from tests.simulation.choices import Objects
 from tests.simulation.client import SimClient
+from tests.simulation.command_line import run_seeds
 from tests.simulation.history import History
 from tests.simulation.mutants_of_sharing import MUTANTS
 from tests.simulation.network import Network
@@ -55,7 +49,7 @@ from tests.simulation.packs import Replay
 from tests.simulation.shelves import Shelves
 from tests.simulation.watcher import Watcher
 from tests.simulation.workload import Workload
-from tests.simulation.world import SimLoop, Violation, World
+from tests.simulation.world import SimLoop, Trace, Violation, World
 
 #: How long a run has faults, and the mean time between two.
 SECONDS, BETWEEN = (5.0, 25.0), (0.3, 2.0, 8.0)
@@ -225,7 +219,7 @@ class Sharing:
 
     runs: Sharing  # there is one at a time
 
-    def __init__(self, seed: int, trace: Callable[[str], None] | None = None) -> None:
+    def __init__(self, seed: int, trace: Trace | None = None) -> None:
         Sharing.runs = self
         self.world = World(f"sharing {seed}", trace)
         self._rng = self.world.random("faults")
@@ -443,21 +437,12 @@ class Sharing:
 
     def run(self) -> Outcome:
         """Violation and Broken end in the outcome."""
-        logging.disable(logging.CRITICAL)
-        gc.disable()
-        hooks = sys.get_asyncgen_hooks()
-        sys.set_asyncgen_hooks(finalizer=lambda generator: None)
         failure = ""
         try:
-            with self._in_simulation():
+            with self.world.lasting(), self._in_simulation():
                 self._run()
         except (Violation, Broken) as violation:
             failure = f"{type(violation).__name__}: {violation}"
-        finally:
-            self.world.close()
-            sys.set_asyncgen_hooks(*hooks)
-            gc.enable()
-            logging.disable(logging.NOTSET)
         commits = sum(each.outcome == "acknowledged" for each in self.history.commits())
         return Outcome(failure, self.world.digest, commits, self.holders, self.struck)
 
@@ -557,39 +542,16 @@ class Sharing:
             raise Violation(f"{', '.join(path.name for path in self.processes)} stays behind the last client")
 
 
-def run_one(seed: int, mutant: str = "") -> Outcome:
+def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
     with MUTANTS[mutant]() if mutant else nullcontext():
-        return Sharing(seed).run()
+        return Sharing(seed, trace).run()
 
 
-def main(
-    seeds: Annotated[int, typer.Option(min=1, help="How many seeds to run.")] = 1000,
-    start: Annotated[int, typer.Option("--from", min=0, help="The first seed.")] = 0,
-    jobs: Annotated[int, typer.Option(min=1, help="Processes.")] = os.cpu_count() or 1,
-    mutant: Annotated[str, typer.Option(help="Run with this mistake in the code; it should fail.")] = "",
-    trace: Annotated[bool, typer.Option(help="Print the whole traces, one run after another.")] = False,
-) -> None:
-    """Runs processes that share a directory, one run for each seed, while they are killed and stopped."""
-    if mutant and mutant not in MUTANTS:
-        raise typer.BadParameter(f"there are: {', '.join(MUTANTS)}", param_hint="--mutant")
-    numbers = range(start, start + seeds)
-    began = time.monotonic()
-    if trace:
-        with MUTANTS[mutant]() if mutant else nullcontext():
-            outcomes = [Sharing(seed, print).run() for seed in numbers]
-    else:
-        with ProcessPoolExecutor(jobs) as pool:
-            outcomes = list(pool.map(partial(run_one, mutant=mutant), numbers, chunksize=4))
-    failed = {seed: each.failure for seed, each in zip(numbers, outcomes, strict=True) if each.failure}
-    for seed, failure in failed.items():
-        print(f"seed {seed}: {failure}")
-    print(
-        f"{len(outcomes)} seeds from {start} in {time.monotonic() - began:.0f} s: {len(failed)} failed; "
-        f"{sum(each.commits for each in outcomes):,} commits, the directory changed hands "
-        f"{sum(each.holders for each in outcomes):,} times"
-    )
-    raise typer.Exit(bool(failed))
+def _totals(outcomes: Sequence[Outcome]) -> str:
+    commits, holders = sum(each.commits for each in outcomes), sum(each.holders for each in outcomes)
+    return f"{commits:,} commits, the directory changed hands {holders:,} times"
 
 
 if __name__ == "__main__":
-    typer.run(main)
+    about = "Runs processes that share a directory, one run for each seed, while they are killed and stopped."
+    run_seeds(about, run_one, MUTANTS, _totals)
