@@ -9,6 +9,7 @@ from unittest import mock
 
 from raftstorage.client.cluster import replicas
 from raftstorage.client.cluster.cluster import Cluster
+from raftstorage.client.cluster.feed import Break, Feed
 from raftstorage.client.flows.cluster_errors import CommitOutcomeUnknown, NotTakenOver
 from raftstorage.client.sites import sources
 from raftstorage.client.sites.follower import Follower
@@ -82,8 +83,14 @@ def goes_over_to_a_site_that_follows() -> AbstractContextManager[object]:
 
 
 def goes_over_without_a_word() -> AbstractContextManager[object]:
-    """Whatever the new site lacks."""
-    return mock.patch.object(replicas, "has_all", lambda theirs, mine: True)
+    """A client goes back to what the new site has, and its transactions do not hear of that."""
+    broken = Feed._broken
+
+    def in_the_same_era(self: Feed, tid: bytes, how: Break) -> None:
+        broken(self, tid, how)
+        self.era = self.accepted_era = 0
+
+    return mock.patch.object(Feed, "_broken", in_the_same_era)
 
 
 def calls_a_lost_answer_a_refusal() -> AbstractContextManager[object]:
@@ -96,16 +103,16 @@ def calls_a_lost_answer_a_refusal() -> AbstractContextManager[object]:
 #: Each, and the first seed that caught it when that was last looked for.
 _CAUGHT = {
     hides_that_a_pack_did_not_wait: 0,
-    shows_moments_that_a_pack_has_torn: 3,
+    shows_moments_that_a_pack_has_torn: 5,
     leaves_blobs_out: 0,
     opens_without_the_rest: 3,
     takes_writes_though_it_has_stopped: 0,
-    gives_the_other_sites_oids_out_again: 3,
-    collects_after_it_has_stopped: 28,
+    gives_the_other_sites_oids_out_again: 14,
+    collects_after_it_has_stopped: 29,
     forgets_what_only_the_old_site_has: 0,
     goes_over_to_a_site_that_follows: 0,
-    goes_over_without_a_word: 31,
-    calls_a_lost_answer_a_refusal: 5,
+    goes_over_without_a_word: 14,
+    calls_a_lost_answer_a_refusal: 0,
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
 CAUGHT = {mutant.__name__: seed for mutant, seed in _CAUGHT.items()}

@@ -16,7 +16,7 @@ from typing import Any
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
-from raftstorage.client.storage.errors import CommitOutcomeUnknown
+from raftstorage.client.storage.errors import CommitOutcomeUnknown, UploadExpired
 from raftstorage.proto.tids import Z64, after, seconds_of
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError, ReadConflictError, ReadOnlyError, UndoError
@@ -31,7 +31,7 @@ MOST_ITEMS = 4
 #: Objects of a large transaction.
 MANY = 8
 #: With these nothing was changed.
-REFUSALS = (ClientDisconnected, ConflictError, POSKeyError, ReadOnlyError, UndoError)
+REFUSALS = (ClientDisconnected, ConflictError, POSKeyError, ReadOnlyError, UndoError, UploadExpired)
 
 
 @dataclass

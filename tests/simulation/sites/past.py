@@ -83,6 +83,7 @@ class Past:
         self.given_up: list[Moment] = []  # by such promotions: what came after these at the site that was left
         self.collected: set[bytes] = set()  # at either site
         self.brought = self.packs = 0
+        self.on_commit: Callable[[Moment], object] = lambda moment: None
         self.on_stop: Callable[[], object] = lambda: None
 
     def applied(self, name: str, engine: Engine) -> None:
@@ -126,6 +127,7 @@ class Past:
                     raise Violation(f"has lost {oid.hex()}, to which {found.tid.hex()} refers")
                 moment.state[oid] = Revision(found.tid, None)
         self.moments[found.tid] = moment
+        self.on_commit(moment)
         return moment
 
     def _brought(self, here: Holding, there: Holding, engine: Engine) -> Moment:

@@ -158,6 +158,8 @@ class TwoSites:
         without_answer = rng.random() < 0.35
         if rng.random() < 0.4:
             self._rest(rng.uniform(2.0, 10.0))
+        elif rng.random() < 0.6:
+            self._lose_an_answer(old)
         if without_answer:
             self._lose(old)
         for _ in range(TRIES):
@@ -180,6 +182,16 @@ class TwoSites:
             if isinstance(each, Writer):
                 each.rests_until = self.world.now + seconds
         self._wait(self._rng.uniform(0.0, 2.0))
+
+    def _lose_an_answer(self, site: Site) -> None:
+        """That of its next commit, which the other site may get or not."""
+        rng, writers = self._rng, list[str]()
+        self._past.on_commit = lambda moment: writers.append(moment.identity.split()[0].decode())
+        self.world.run(self.world.now + 2.0, lambda: bool(writers))
+        self._past.on_commit = lambda moment: None
+        if writers:
+            site.deafen(writers[0], rng.uniform(1.0, 10.0))
+            self._wait(rng.choice((0.0, 0.3)))
 
     def _is_promoted(self) -> bool:
         return self._new.name in self._past.writing

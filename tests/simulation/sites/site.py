@@ -49,9 +49,10 @@ class Line(Network):
     """To a site's nodes, for programs at the other one."""
 
     is_broken = False
+    deaf = ""  # a program that the site's nodes do not reach, wherever it is
 
     def is_cut(self, a: str, b: str) -> bool:
-        return self.is_broken
+        return self.is_broken or b == self.deaf
 
     def reset_all(self) -> None:
         for pipe in list(self._pipes):
@@ -66,6 +67,9 @@ class Near(Network):
         self.hosts = line.hosts
         self._line = line
 
+    def is_cut(self, a: str, b: str) -> bool:
+        return (a, b) in self.cuts or b == self._line.deaf
+
     def broke(self, name: str) -> None:
         super().broke(name)
         self._line.broke(name)
@@ -73,7 +77,11 @@ class Near(Network):
 
 class SiteNode(SimNode):
     tick_seconds = 0.1  # runs are long
-    level = FEATURE_LEVEL
+
+    @property
+    def level(self) -> int:  # type: ignore[override]
+        """It rises with the entry that names the history, as in production."""
+        return FEATURE_LEVEL if self.driver.committed_membership.history else 0
 
     def belong_to(self, cluster_id: str) -> None:
         self._identity = replace(self._identity, cluster_id=cluster_id)
@@ -132,6 +140,16 @@ class Site:
         node.clock_offset, node.pack_wait_seconds = self._clock_offset, self._pack_wait_seconds
         self.breaker.came(node)
         node.start()
+
+    def deafen(self, program: str, seconds: float) -> None:
+        def hears_again() -> None:
+            self.line.deaf = ""
+            self.line.wake()
+            self.network.wake()
+
+        self._world.say(f"!! {program} hears nothing for {seconds:.3f} s")
+        self.line.deaf = program
+        self._world.after(seconds, hears_again)
 
     def has(self, address: str) -> bool:
         return address.startswith(self.name)
