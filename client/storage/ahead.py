@@ -109,15 +109,17 @@ class _Read:
 
 
 class _Trip:
-    """Objects that were asked for together; once they are here, those that came. `left`: not used yet."""
+    """Objects that were asked for together; once they are here, those that came. `left`: not used yet.
+    `arriving`: the loop puts them into the cache, and `arrived` is yet to be set."""
 
-    __slots__ = ("arrived", "asked", "count", "left", "walk")
+    __slots__ = ("arrived", "arriving", "asked", "count", "left", "walk")
 
     def __init__(self, oids: Iterable[bytes], walk: _Walk | None) -> None:
         self.asked = list(oids)
         self.left = set(self.asked)
         self.count = len(self.left)
         self.walk = walk
+        self.arriving = False
         self.arrived = threading.Event()
 
     def unreached(self, came: Container[bytes]) -> set[bytes]:
@@ -203,6 +205,9 @@ class ReadAhead:
 
     def take(self, oid: bytes, data: bytes) -> None:
         """An object that was expected was found in the cache."""
+        trip = self.expected.get(oid)
+        if trip is not None and trip.arriving:  # else what is used meanwhile counts as unused, and the walk ends
+            trip.arrived.wait(_PATIENCE)
         with self._lock:
             if self._ended:
                 self._settle()
@@ -315,8 +320,10 @@ class ReadAhead:
         many.at_least = as_of = preceding(many.before)
 
         def arrived(event: pb.Event | None) -> None:
+            trip.arriving = True
             came = {} if event is None else keep(self._cache, event.records, as_of, asked=walk is None)
             self._ended.append((trip, came))
+            trip.arriving = False
             trip.arrived.set()
 
         self._cluster.read_soon(Call("load_many", many), as_of, arrived)

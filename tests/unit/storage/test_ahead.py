@@ -16,6 +16,7 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster.replica_stream import Connection
+from raftstorage.client.storage import ahead
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_MANY
 
@@ -83,10 +84,32 @@ def test_a_walk_takes_few_trips(
     assert figures.brought_used > VALUES * 0.9 and figures.brought < VALUES * 1.5
 
 
-def test_what_each_value_refers_to_comes_with_it(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
+@pytest.mark.parametrize("overtaken", [False, True])
+def test_what_each_value_refers_to_comes_with_it(
+    filled: Any, open_db: Callable[..., ZODB.DB], overtaken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`overtaken`: the application finds a trip's records in the cache before the loop has told of them."""
     with open_db().transaction() as connection:
         for value in connection.root()["list"]:
             value.owner = Value(-value.number)
+    if overtaken:
+        keep, take, kept = ahead.keep, ahead.ReadAhead.take, threading.Event()
+
+        def keep_slowly(*arguments: Any, **options: Any) -> Any:
+            came = keep(*arguments, **options)
+            kept.set()
+            threading.Event().wait(0.05)
+            return came
+
+        def take_late(self: ahead.ReadAhead, oid: bytes, data: bytes) -> None:
+            trips = len(self._trips)
+            kept.clear()
+            take(self, oid, data)
+            if len(self._trips) > trips:
+                assert kept.wait(10.0)
+
+        monkeypatch.setattr(ahead, "keep", keep_slowly)
+        monkeypatch.setattr(ahead.ReadAhead, "take", take_late)
     db = open_db()
     with db.transaction() as connection:
         for value in connection.root()["list"]:
