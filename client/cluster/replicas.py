@@ -253,7 +253,7 @@ class Replicas:
         """Whether a client that opens has reached an empty cluster: a site that is new, or stands in a lost
         one's place, and is about to follow the other one."""
         is_new = self.site is not None and not self.site.leader.HasField("standing")
-        return is_new and not self._started and self.applied() == Z64
+        return is_new and not self._started and bool(self.table.connected()) and self.applied() == Z64
 
     def _go_over(self, other: OtherSite, theirs: Site) -> None:
         mine, left = self.site, OtherSite(self.addresses, self._surroundings.dial)
