@@ -34,8 +34,8 @@ STRIKES = {
     "after log reset": 86,
     "folder step": 118,
     "before link": 313,
-    "after link": 478,
-    "before unlink": 103,
+    "after link": 492,
+    "before unlink": 376,
 }
 ROOT = Path(__file__).parents[2]
 HASHES = """
