@@ -535,13 +535,20 @@ class Cluster:
 
         self._soon(send)
 
-    def post(self, address: str, call: Call) -> Waiter[pb.Event | None]:
-        """Sends `call` to that replica only. The answer is None if the stream was lost. Calls arrive in order."""
+    def post(
+        self, address: str, call: Call, behind: Waiter[pb.Event | None] | None = None
+    ) -> Waiter[pb.Event | None]:
+        """Sends `call` to that replica only. The answer is None if the stream was lost. Calls arrive in order.
+
+        `behind`: the answer to an earlier call. If that one was lost, this one is, too: on a new stream it would
+        overtake it.
+        """
         waiter: Waiter[pb.Event | None] = Waiter()
 
         def send() -> None:
             connection = self._replicas.connections.get(address)
-            if connection is None or not connection.send(call, waiter.set_result):
+            overtakes = behind is not None and behind.done and behind.wait(None) is None
+            if overtakes or connection is None or not connection.send(call, waiter.set_result):
                 waiter.set_result(None)
 
         self._soon(send)

@@ -117,7 +117,8 @@ class _Sender:
             one = self._window[self._sent]
             for each in one.uploads:
                 each.wait()
-            one.answer = self._cluster.post(self._address, one.call)
+            before = self._window[self._sent - 1].answer if self._sent else None
+            one.answer = self._cluster.post(self._address, one.call, before)
             self._sent += 1
 
     def settle_first(self) -> _Restore:

@@ -374,6 +374,25 @@ def test_restoring_in_bulk_survives_failovers(cluster: Any, storage: Any, regist
     assert [t for t, _ in cluster.log] == tids
 
 
+def test_restoring_in_bulk_sends_nothing_past_one_that_was_lost_with_its_stream(
+    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader is back on a new stream before the restoring thread has looked at that answer."""
+    from raftstorage.client.cluster.replica_stream import Connection
+    from ZODB.MappingStorage import MappingStorage
+
+    source = MappingStorage()
+    tids = [commit(source, (n + 1).to_bytes(8), data=b"%d" % n) for n in range(10)]
+    send, commits = Connection.send, iter(range(1000))
+
+    def lose_the_fifth(self: Connection, call: Any, callback: Any) -> Any:
+        return None if call.kind == "commit" and next(commits) == 4 else send(self, call, callback)
+
+    monkeypatch.setattr(Connection, "send", lose_the_fifth)
+    storage.copyTransactionsFrom(source)
+    assert [t for t, _ in cluster.log] == tids
+
+
 def test_restore_keeps_the_tid(cluster: Any, storage: Any) -> None:
     transaction = TransactionMetaData("u", "d", {"k": 1})
     tid = (5).to_bytes(8)
