@@ -73,7 +73,7 @@ def promote(
                 raise CommandError("--gone is for a site that gives no answer: say --without-answer, too", 2)
             if is_backup(standing.site):
                 _bring_rest(clusters, here, standing.site)
-            _take_over(here, other, site, without_answer=without_answer, gone=gone)
+            _take_over(here, other, site, standing.following, without_answer=without_answer, gone=gone)
         elif standing.site:
             _tell(here, other, site, standing, gone=gone)
         else:
@@ -117,7 +117,10 @@ def _bring_rest(clusters: Clusters, here: Cluster, backup: str) -> None:
         echo(f"the backup may have more than is here: {error}", err=True)
 
 
-def _take_over(here: Cluster, other: Reach, site: str, *, without_answer: bool, gone: bool) -> None:
+def _take_over(
+    here: Cluster, other: Reach, site: str, following: bytes, *, without_answer: bool, gone: bool
+) -> None:
+    """`following`: as the cluster stood when the command began."""
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.standing import stand
     from raftstorage.client.sites.takeover import NotAllHere, new_takeover, take_over
@@ -132,6 +135,8 @@ def _take_over(here: Cluster, other: Reach, site: str, *, without_answer: bool, 
         ) from None
     except ClusterError as error:
         standing = stand(here)
+        if standing.following not in (b"", following):  # the command stood still: the other site may be well
+            raise CommandError("the site was changed, and changed back, since this command began") from None
         if standing.following and without_answer:
             _take_over_alone(here, other, site, takeover, gone=gone)
             return

@@ -190,7 +190,7 @@ def test_the_command_does_not_call_a_promotion_undone_that_is_done(
 
     monkeypatch.setattr("raftstorage.client.sites.takeover.take_over", fails_late)
     with nullcontext() if is_own else pytest.raises(CommandError, match="another command"):
-        _take_over(here, lambda: site, "there:1", without_answer=False, gone=False)
+        _take_over(here, lambda: site, "there:1", stand(here).following, without_answer=False, gone=False)
     assert ("takes writes, with all" in capsys.readouterr().out) == is_own
 
 
@@ -218,3 +218,19 @@ def test_an_old_site_that_has_stopped_and_was_not_told_of_the_rest(sites: Sites,
     new.pack(None, None, gc=False)
     with pytest.raises(StandingRefused, match=f"has transactions after {serial.hex()}"):
         Follower(here, site, "here:1").begin()
+
+
+def test_a_command_that_stood_still_over_a_change_and_back_forces_nothing(sites: Sites) -> None:
+    site, here = sites
+    Follower(site, here, "there:1").begin()
+    following = stand(here).following
+
+    def reach_late() -> Cluster:
+        take_over(site, here, "there:1", new_takeover())
+        take_over(here, site, "here:1", new_takeover())
+        Follower(site, here, "there:1").begin()
+        raise ClientDisconnected("its time is over")
+
+    with pytest.raises(CommandError, match="changed back"):
+        _take_over(here, reach_late, "there:1", following, without_answer=True, gone=False)
+    assert stand(here).following
