@@ -11,7 +11,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
-from raftstorage.client.sites.follower import Follower, tell_left
+from raftstorage.client.sites.follower import Follower, reserve, tell_left
 from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.command_error import CommandError
@@ -234,3 +234,12 @@ def test_a_command_that_stood_still_over_a_change_and_back_forces_nothing(sites:
     with pytest.raises(CommandError, match="changed back"):
         _take_over(here, reach_late, "there:1", following, without_answer=True, gone=False)
     assert stand(here).following
+
+
+def test_a_site_that_got_its_name_after_the_program_had_reached_it(sites: Sites, storages: Storages) -> None:
+    site, here = sites
+    name, site._replicas.history = site.history, ""
+    reserve(here, "there:1")
+    for _ in range(2):
+        Follower(site, here, "there:1").begin()
+    assert stand(here).lineage.origin == name != ""
