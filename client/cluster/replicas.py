@@ -452,7 +452,8 @@ class Replicas:
     def _learn(self, leader: pb.Leader, told_by: int) -> bool:
         """Takes over news about the leader and the members; True if there was any. `told_by`: the sender's node
         id. Only the leader's own list of members removes connections."""
-        if self.history in leader.past:  # only the history's name has changed
+        # Only the history's name has changed, or a new cluster has got its first one.
+        if self.history in leader.past or (leader.history and not self.history):
             self.history = leader.history
             self.limits.leader.CopyFrom(leader)  # blob directories are checked against all its names
         rose = leader.level > self.limits.level

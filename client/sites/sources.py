@@ -90,15 +90,12 @@ class LiveSite(Source):
 
     def described(self, standing: pb.Standing) -> pb.Follow:
         site = self.cluster.site
-        # A new cluster may get its name only after this client has come.
-        history = self.cluster.history or site.leader.history
-        return pb.Follow(history=history, origin=site.origin, promoted=site.lineage.promoted)
+        return pb.Follow(history=self.cluster.history, origin=site.origin, promoted=site.lineage.promoted)
 
     def check(self, standing: pb.Standing, last: bytes, where: str) -> None:
         site, era = self.cluster, self.cluster.feed.accepted_era
         site.reaches(SUBSCRIPTIONS_LEVEL)  # a new cluster has no level yet
-        names = site.history, site.site.leader.history, *site.limits.leader.past
-        if standing.following and standing.history not in ("", *names):
+        if standing.following and standing.history not in ("", site.history, *site.limits.leader.past):
             raise StandingRefused(f"{where} is another database than the one that is followed here")
         point = site.read_point()  # the node that answers has told how the site stands, too
         if standing.stopped and not site.site.takes_writes:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.standing import StandingRefused, stand
 from raftstorage.client.flows.cluster_errors import ClientDisconnected
 from raftstorage.client.sites.follower import Follower, reserve, tell_left
@@ -238,7 +239,10 @@ def test_a_command_that_stood_still_over_a_change_and_back_forces_nothing(sites:
 
 def test_a_site_that_got_its_name_after_the_program_had_reached_it(sites: Sites, storages: Storages) -> None:
     site, here = sites
-    name, site._replicas.history = site.history, ""
+    replicas = site._replicas
+    name, replicas.history = site.history, ""
+    (connection,) = replicas.connections.values()
+    run_in_loop(lambda: replicas.event(connection, pb.Event(leader=site.site.leader)))
     reserve(here, "there:1")
     for _ in range(2):
         Follower(site, here, "there:1").begin()
