@@ -68,8 +68,9 @@ class Follower:
         self._silence = 0, 0.0  # when another program was last heard of, and since when nothing came
         self._site.heard = self._news.set
 
-    def begin(self) -> None:
-        """Finds out where to go on. StandingRefused: `here` cannot follow that site; SubscriptionRefused."""
+    def begin(self, following: bytes = b"") -> None:
+        """Finds out where to go on. `following`: as `here` stood earlier, if that still has to hold.
+        StandingRefused: `here` cannot follow that site; SubscriptionRefused."""
         site, here = self._site, self._here
         standing = stand(here, level=site.level)
         if standing.takeover and not (standing.following or standing.stopped):
@@ -88,7 +89,7 @@ class Follower:
         self._described = site.described(standing)
         follow = pb.Follow(following=os.urandom(16), site=self._where)
         follow.MergeFrom(self._described)
-        self._standing = standing = stand(here, pb.Stand(follow=follow))
+        self._standing = standing = stand(here, pb.Stand(follow=follow, following=following))
         self._last, self._packs, self._whole_from = last, standing.packs, standing.whole_from
         site.tell(self._name, last, is_whole=False)  # packs wait from now on
         if not standing.packs and b"" < (packed := site.packed()) <= last:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from raftstorage.proto import LINEAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from ..cluster import Cluster
-from ..cluster.standing import stand
+from ..cluster.standing import StandingRefused, stand
 from ..cluster.subscriptions import unsubscribe
 from ..flows.cluster_errors import ClusterError
 from .follower import Follower, addresses_of, copy_name
@@ -18,15 +19,21 @@ class NotAllHere(ClusterError):
     """The site has stopped, and not all that it has could be brought."""
 
 
-def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes) -> bytes:
+class Overtaken(StandingRefused):
+    """The site was promoted while the take-over stood still: that later decision holds."""
+
+
+def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes, following: bytes = b"") -> bytes:
     """Stops the site once nearly all is `here`, brings the rest, and opens `here`. Returns the newest tid.
 
-    `takeover`: 16 random bytes. NotAllHere; the cluster layer's errors: the site may have stopped or not.
+    `takeover`: 16 random bytes. `following`: as `Follower.begin`. NotAllHere, Overtaken; the cluster layer's
+    errors: the site may have stopped or not.
     """
     follower = Follower(site, here, where)
-    follower.begin()
+    follower.begin(following)
+    promoted = site.site.lineage.promoted
     follower.bring(everything=True)
-    stopped = stand(site, pb.Stand(stop=pb.Stop(takeover=takeover, site=addresses_of(here))))
+    stopped = _stop(site, pb.Stop(takeover=takeover, site=addresses_of(here)), promoted)
     try:
         last = follower.bring(everything=True)
     except ClusterError as error:
@@ -37,17 +44,28 @@ def take_over(site: Cluster, here: Cluster, where: str, takeover: bytes) -> byte
     return last
 
 
+def _stop(site: Cluster, stop: pb.Stop, promoted: int) -> pb.Standing:
+    """`promoted`: the site's, when the take-over began."""
+    stop.promoted = promoted + 1  # the earliest that this promotion can be: a site refuses it after a later one
+    try:
+        return stand(site, pb.Stand(stop=stop))
+    except StandingRefused as refused:
+        if site.limits.level >= LINEAGE_LEVEL and stand(site).lineage.promoted > promoted:
+            raise Overtaken(str(refused)) from refused
+        raise
+
+
 def new_takeover() -> bytes:
     return os.urandom(16)
 
 
-def open_alone(here: Cluster, takeover: bytes = b"", site: str = "") -> pb.Standing:
+def open_alone(here: Cluster, takeover: bytes = b"", site: str = "", following: bytes = b"") -> pb.Standing:
     """Opens `here` for writing, whatever the other site does. `site`: its addresses, to be told later, in place of
-    what is followed. StandingRefused: no moment here is whole."""
+    what is followed. `following`: as `Follower.begin`. StandingRefused: no moment here is whole."""
     standing = stand(here)
     if standing.following and site not in ("", standing.site):
         known = standing.lineage
         follow = pb.Follow(following=standing.following, site=site, history=standing.history)
         follow.origin, follow.promoted = known.origin, known.other
-        stand(here, pb.Stand(follow=follow))
-    return stand(here, pb.Stand(open=pb.Open(takeover=takeover)))
+        stand(here, pb.Stand(follow=follow, following=following))
+    return stand(here, pb.Stand(open=pb.Open(takeover=takeover), following=following))

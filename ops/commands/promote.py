@@ -72,7 +72,7 @@ def promote(
             if gone and not without_answer:
                 raise CommandError("--gone is for a site that gives no answer: say --without-answer, too", 2)
             if is_backup(standing.site):
-                _bring_rest(clusters, here, standing.site)
+                _bring_rest(clusters, here, standing.site, standing.following)
             _take_over(here, other, site, standing.following, without_answer=without_answer, gone=gone)
         elif standing.site:
             _tell(here, other, site, standing, gone=gone)
@@ -106,12 +106,12 @@ def _open_again(here: Cluster, standing: Standing, addresses: str, *, sure: bool
     echo(f"this cluster takes writes again. So may {site}: what one of them gets the other does not")
 
 
-def _bring_rest(clusters: Clusters, here: Cluster, backup: str) -> None:
+def _bring_rest(clusters: Clusters, here: Cluster, backup: str, following: bytes) -> None:
     from raftstorage.client.sites.follower import EXPECTED, Follower
 
     try:
         follower = Follower(clusters.source(backup), here, backup)
-        follower.begin()
+        follower.begin(following)
         follower.bring(everything=True)
     except EXPECTED as error:
         echo(f"the backup may have more than is here: {error}", err=True)
@@ -123,11 +123,11 @@ def _take_over(
     """`following`: as the cluster stood when the command began."""
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.standing import stand
-    from raftstorage.client.sites.takeover import NotAllHere, new_takeover, take_over
+    from raftstorage.client.sites.takeover import NotAllHere, Overtaken, new_takeover, take_over
 
     takeover = new_takeover()
     try:
-        last = take_over(other(), here, site, takeover)
+        last = take_over(other(), here, site, takeover, following)
     except NotAllHere as error:
         raise CommandError(
             f"{site} has stopped, and not all that it has is here yet ({error}). Run this again. To have that "
@@ -135,10 +135,11 @@ def _take_over(
         ) from None
     except ClusterError as error:
         standing = stand(here)
-        if standing.following not in (b"", following):  # the command stood still: the other site may be well
+        is_late = isinstance(error, Overtaken) or standing.stopped or standing.following not in (b"", following)
+        if is_late:  # the command stood still: the other site may be well
             raise CommandError("the site was changed, and changed back, since this command began") from None
         if standing.following and without_answer:
-            _take_over_alone(here, other, site, takeover, gone=gone)
+            _take_over_alone(here, other, site, takeover, following, gone=gone)
             return
         if standing.following:
             raise CommandError(_unknown(site, here.read_point(), standing, error), EXIT_NO_ANSWER) from None
@@ -148,10 +149,10 @@ def _take_over(
     echo(f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped")
 
 
-def _take_over_alone(here: Cluster, other: Reach, site: str, takeover: bytes, *, gone: bool) -> None:
+def _take_over_alone(here: Cluster, other: Reach, site: str, takeover: bytes, following: bytes, *, gone: bool) -> None:
     from raftstorage.client.sites.takeover import open_alone
 
-    standing = open_alone(here, takeover, site)
+    standing = open_alone(here, takeover, site, following)
     echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
     if gone:
         _tell(here, other, site, standing, gone=True)

@@ -17,6 +17,7 @@ from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alo
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.command_error import CommandError
 from raftstorage.ops.commands.promote import _take_over
+from raftstorage.proto import SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
@@ -57,6 +58,10 @@ def break_off(monkeypatch: pytest.MonkeyPatch, times: int) -> None:
         return whole(self, everything=everything)
 
     monkeypatch.setattr(Follower, "bring", bring)
+
+
+def out_of_reach() -> Cluster:
+    raise ClientDisconnected("the line is cut")
 
 
 def test_it_is_run_again(sites: Sites, storages: Storages) -> None:
@@ -185,7 +190,7 @@ def test_the_command_does_not_call_a_promotion_undone_that_is_done(
     """Its last answer was lost, or another command was quicker."""
     site, here = sites
 
-    def fails_late(site: Cluster, here: Cluster, where: str, takeover: bytes) -> bytes:
+    def fails_late(site: Cluster, here: Cluster, where: str, takeover: bytes, following: bytes) -> bytes:
         take_over(site, here, where, takeover if is_own else new_takeover())
         raise ClientDisconnected("no leader answered")
 
@@ -235,6 +240,56 @@ def test_a_command_that_stood_still_over_a_change_and_back_forces_nothing(sites:
     with pytest.raises(CommandError, match="changed back"):
         _take_over(here, reach_late, "there:1", following, without_answer=True, gone=False)
     assert stand(here).following
+
+
+@pytest.mark.parametrize("stands_still_at", ["follow", "stop", "open"])
+def test_a_command_that_stood_still_takes_no_later_change_back(
+    sites: Sites, storages: Storages, monkeypatch: pytest.MonkeyPatch, stands_still_at: str
+) -> None:
+    """Right before it tells a cluster that, the site is changed and changed back. Open: without an answer."""
+    (site, here), (there, _) = sites, storages
+    serial = commit(there, {z64: (z64, b"1")})
+    follower = Follower(site, here, "there:1")
+    follower.begin()
+    follower.bring(everything=True)
+
+    def stand_late(cluster: Cluster, news: pb.Stand | None = None, level: int = SITES_LEVEL) -> pb.Standing:
+        if news is not None and news.WhichOneof("news") == stands_still_at:
+            monkeypatch.undo()
+            take_over(site, here, "there:1", new_takeover())
+            take_over(here, site, "here:1", new_takeover())
+        return stand(cluster, news, level)
+
+    for module in ("follower", "takeover"):
+        monkeypatch.setattr(f"raftstorage.client.sites.{module}.stand", stand_late)
+    reach = out_of_reach if stands_still_at == "open" else lambda: site
+    with pytest.raises((CommandError, StandingRefused), match="meanwhile|since this command began"):
+        _take_over(here, reach, "there:1", stand(here).following, without_answer=True, gone=False)
+    assert stand(here).stopped
+    assert commit(there, {z64: (serial, b"2")})
+
+
+def test_a_command_that_stood_still_leaves_a_site_alone_that_was_opened_again(
+    sites: Sites, storages: Storages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That site has answered, so nothing is forced."""
+    (site, here), (there, _) = sites, storages
+    serial = commit(there, {z64: (z64, b"1")})
+
+    def stand_late(cluster: Cluster, news: pb.Stand) -> pb.Standing:
+        monkeypatch.undo()
+        with pytest.MonkeyPatch.context() as patched, pytest.raises(NotAllHere):
+            break_off(patched, 1)
+            take_over(site, here, "there:1", new_takeover())
+        open_alone(site)
+        return stand(cluster, news)
+
+    reserve(here, "there:1")
+    monkeypatch.setattr("raftstorage.client.sites.takeover.stand", stand_late)
+    with pytest.raises(CommandError, match="since this command began"):
+        _take_over(here, lambda: site, "there:1", stand(here).following, without_answer=True, gone=False)
+    serial = commit(there, {z64: (serial, b"2")})
+    assert take_over(site, here, "there:1", new_takeover()) == serial
 
 
 def test_a_site_that_got_its_name_after_the_program_had_reached_it(sites: Sites, storages: Storages) -> None:
