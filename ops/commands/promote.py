@@ -138,6 +138,9 @@ def _take_over(
         is_late = isinstance(error, Overtaken) or standing.stopped or standing.following not in (b"", following)
         if is_late:  # the command stood still: the other site may be well
             raise CommandError("the site was changed, and changed back, since this command began") from None
+        if standing.following and not (gone or standing.complete) and here.read_point() == Z64:
+            # Once told, the only site that has the database would stop, and could never follow this one.
+            raise CommandError(_empty(site, error), EXIT_NO_ANSWER) from None
         if standing.following and without_answer:
             _take_over_alone(here, other, site, takeover, following, gone=gone)
             return
@@ -149,11 +152,16 @@ def _take_over(
     echo(f"this cluster takes writes, with all that {site} has, up to {_named(last)}. That one has stopped")
 
 
-def _take_over_alone(here: Cluster, other: Reach, site: str, takeover: bytes, following: bytes, *, gone: bool) -> None:
+def _take_over_alone(
+    here: Cluster, other: Reach, site: str, takeover: bytes, following: bytes, *, gone: bool
+) -> None:
     from raftstorage.client.sites.takeover import open_alone
 
     standing = open_alone(here, takeover, site, following)
-    echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
+    if standing.common == Z64:
+        echo(f"this cluster takes writes, and is empty: it has nothing of {_called(site)}")
+    else:
+        echo(f"this cluster takes writes, with what {_called(site)} had up to {_named(standing.common)}")
     if gone:
         _tell(here, other, site, standing, gone=True)
     else:
@@ -201,6 +209,14 @@ def _unknown(site: str, last: bytes, standing: Standing, error: Exception) -> st
         f"{_called(site)} has not stopped, as far as is known ({error}). This cluster has what was committed "
         f"there up to {_named(last)}{had}. Whether there is more cannot be known, and that site may still take "
         "writes. To take over all the same: --without-answer"
+    )
+
+
+def _empty(site: str, error: Exception) -> str:
+    return (
+        f"this cluster is empty: nothing has come from {_called(site)} yet, and that has not stopped, as far as "
+        f"is known ({error}). Run this again when it answers. If it will never run again, and this cluster is to "
+        "begin an empty database: --without-answer --gone"
     )
 
 

@@ -61,6 +61,6 @@ class Administrator:
         named = re.search(r"transaction (\w{16})", said)
         tid = Z64 if named is None else bytes.fromhex(named[1])
         taken_over = [each.tid for each in self._past.holdings[program.home.name].taken_over[before:]]
-        if "up to" in said and tid not in taken_over:
+        if ("up to" in said or "is empty" in said) and tid not in taken_over:
             has = ", ".join(each.hex() for each in taken_over) or "nothing"
             raise Violation(f"{program.name} names {tid.hex()}, and the site has taken over with {has}")

@@ -16,7 +16,7 @@ from raftstorage.client.sites.follower import Follower, reserve, tell_left
 from raftstorage.client.sites.takeover import NotAllHere, new_takeover, open_alone, take_over
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.command_error import CommandError
-from raftstorage.ops.commands.promote import _take_over
+from raftstorage.ops.commands.promote import EXIT_NO_ANSWER, _take_over
 from raftstorage.proto import SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.POSException import ReadOnlyError
@@ -263,7 +263,7 @@ def test_a_command_that_stood_still_takes_no_later_change_back(
     for module in ("follower", "takeover"):
         monkeypatch.setattr(f"raftstorage.client.sites.{module}.stand", stand_late)
     reach = out_of_reach if stands_still_at == "open" else lambda: site
-    with pytest.raises((CommandError, StandingRefused), match="meanwhile|since this command began"):
+    with pytest.raises((CommandError, StandingRefused), match=r"meanwhile|since this command began"):
         _take_over(here, reach, "there:1", stand(here).following, without_answer=True, gone=False)
     assert stand(here).stopped
     assert commit(there, {z64: (serial, b"2")})
@@ -290,6 +290,37 @@ def test_a_command_that_stood_still_leaves_a_site_alone_that_was_opened_again(
         _take_over(here, lambda: site, "there:1", stand(here).following, without_answer=True, gone=False)
     serial = commit(there, {z64: (serial, b"2")})
     assert take_over(site, here, "there:1", new_takeover()) == serial
+
+
+@pytest.mark.parametrize("without_answer", [False, True])
+@pytest.mark.parametrize("was_reached", [False, True])
+def test_a_cluster_that_has_got_nothing_yet_is_not_forced(
+    sites: Sites, storages: Storages, was_reached: bool, without_answer: bool
+) -> None:
+    """It would stop the only site that has the database. Nor is it proposed."""
+    (site, here), (there, _) = sites, storages
+    serial = commit(there, {z64: (z64, b"1")})
+    reserve(here, "there:1")
+    if was_reached:
+        Follower(site, here, "there:1").begin()
+    with pytest.raises(CommandError, match=r"is empty.*--without-answer --gone") as refused:
+        _take_over(here, out_of_reach, "there:1", stand(here).following, without_answer=without_answer, gone=False)
+    assert refused.value.exit_code == EXIT_NO_ANSWER
+    assert take_over(site, here, "there:1", new_takeover()) == serial
+
+
+@pytest.mark.parametrize("gone", [False, True])
+def test_an_empty_cluster_is_forced_if_its_site_is_gone_or_was_empty(
+    sites: Sites, capsys: pytest.CaptureFixture[str], gone: bool
+) -> None:
+    site, here = sites
+    follower = Follower(site, here, "there:1")
+    follower.begin()
+    if not gone:
+        follower.bring(everything=True)
+    _take_over(here, out_of_reach, "there:1", stand(here).following, without_answer=True, gone=gone)
+    assert "takes writes, and is empty" in capsys.readouterr().out
+    assert not stand(here).following
 
 
 def test_a_site_that_got_its_name_after_the_program_had_reached_it(sites: Sites, storages: Storages) -> None:
