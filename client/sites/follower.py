@@ -208,6 +208,7 @@ def copy_name(here: Cluster) -> str:
 def tell_left(site: Cluster, here: Cluster, standing: pb.Standing) -> None:
     """Has a site stop that `here` has taken over from without its answer. StandingRefused: as when somebody has
     opened it again, or another database is at its addresses."""
+    site.read_point()  # what the site has said earlier may hold no longer; the node that answers tells it anew
     if site.cluster_id == here.cluster_id:
         raise StandingRefused(f"{','.join(site.addresses)} is this cluster, and not the other site")
     if standing.lineage.origin and not site.site.names & {standing.lineage.origin, *here.site.names}:

@@ -144,6 +144,20 @@ def test_a_new_cluster_that_follows_in_the_old_sites_place_is_not_stopped(sites:
         assert stand(new).following and not stand(here).site
 
 
+def test_a_site_is_not_called_told_for_what_it_has_said_earlier(sites: Sites, tmp_path: Path) -> None:
+    """The program has last heard of it when it followed. It was promoted since, and is out of reach."""
+    site, here = sites
+    Follower(here, site, "here:1").begin()
+    with closing(Cluster(f"embedded:{tmp_path / 'site'}", name="earlier")) as earlier:
+        earlier.open(patience=10.0)
+    assert earlier.site.standing.following
+    take_over(here, site, "here:1", new_takeover())
+    Follower(site, here, "there:1").begin()
+    with pytest.raises(ClientDisconnected):
+        tell_left(earlier, here, open_alone(here, new_takeover()))
+    assert stand(here).site == "there:1"
+
+
 def test_a_command_that_stands_still_until_the_site_has_changed_back(
     sites: Sites, storages: Storages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
