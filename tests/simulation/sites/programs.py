@@ -41,6 +41,7 @@ class Program:
         self.home = home
         self.status: int | None = None
         self.said: list[str] = []
+        self.has_dialled_afar = False  # a node of the other site
         self.threads: list[SimThread] = []
         self._world = programs.world
         self._sites = programs.sites
@@ -86,6 +87,7 @@ class Program:
 
     def dial(self, address: str) -> AbstractAsyncContextManager[Any]:
         (site,) = (each for each in self._sites if each.has(address))
+        self.has_dialled_afar |= site is not self.home
         return (site.network if site is self.home else site.line).dial(self.name, self.loop, address)
 
 

@@ -215,7 +215,9 @@ class TwoSites:
             if late := [each for each in self._administrator.followers.values() if rng.random() < 0.2]:
                 late[0].pause(seconds)
             first.pause(seconds)
-            awaited[:] = [promote()]
+            # A command that has not heard yet how its cluster stands is as one that is run later: it would rightly
+            # take a next change back. So that change waits for it.
+            awaited[:] = [promote()] if first.has_dialled_afar else [first, promote()]
 
         mishap: Callable[[], object] = rng.choice(
             (
