@@ -281,7 +281,11 @@ class SimNode:
             self.members.introduced(Member(node, address=address, instance=f"{node:032x}", version=NAMED_LEVEL))
         while True:
             await asyncio.sleep(TEND_SECONDS)
+            self._hear_newcomers()
             await self.members.tend()
+
+    def _hear_newcomers(self) -> None:
+        """For runs that need the hellos of members that were let in. Else these stay of the oldest version."""
 
     def _needed_index(self) -> int | None:
         """For `Compactor`, which cuts as much as it can: here is said how much this node keeps."""

@@ -20,15 +20,22 @@ CHANGE_SECONDS = 3.0
 
 
 class Operator:
-    """`new_node(id, address)` makes and starts a node that is to join. `host`: how its address begins."""
+    """`new_node(id, address)` makes and starts a node that is to join. `host`: how its address begins. `taken`:
+    directories up to this number are the founders'."""
 
     def __init__(
-        self, world: World, nodes: dict[int, SimNode], new_node: Callable[[int, str], None], host: str = "new"
+        self,
+        world: World,
+        nodes: dict[int, SimNode],
+        new_node: Callable[[int, str], None],
+        host: str = "new",
+        taken: int = 0,
     ) -> None:
         self._world = world
         self._nodes = nodes
         self._new_node = new_node
         self._host = host
+        self._taken = taken
         self.changes = 0  # that came about
         self._directories = 0  # of nodes that asked to be let in
         self._ids: dict[int, str] = {}  # what such a node was told, and its directory
@@ -44,7 +51,7 @@ class Operator:
         heard = True
         if what == "let in" and len(self._nodes) < MOST_NODES:
             self._directories += 1
-            instance = f"{self._directories:032x}"
+            instance = f"{self._taken + self._directories:032x}"
             work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, 1)
             if number % 3 == 0:  # its answers are lost, but for the last one's
                 heard = False

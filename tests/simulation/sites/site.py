@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from raftstorage.node.engine.state import Engine
+from raftstorage.node.raft.membership import NAMED_LEVEL
 from raftstorage.node.versions import FEATURE_LEVEL
 
 from tests.simulation.breaker import Breaker
@@ -87,6 +88,14 @@ class SiteNode(SimNode):
         self._identity = replace(self._identity, cluster_id=cluster_id)
         self.names_histories = True
 
+    def _hear_newcomers(self) -> None:
+        """One that was let in before the history had a name would keep it from ever getting one."""
+        membership = self.driver.committed_membership
+        for member in () if membership.history else membership.members:
+            if member.node_id not in self._identity.members:
+                instance = member.instance or f"{member.node_id:032x}"
+                self.members.introduced(replace(member, instance=instance, version=NAMED_LEVEL))
+
     def _open(self) -> None:
         """A pack lasts long enough for something to happen meanwhile."""
         super()._open()
@@ -124,7 +133,7 @@ class Site:
         self.watcher = SiteWatcher(world, list(self.founders))
         self.nodes = self.watcher.nodes
         self.breaker = Breaker(world, self.network, self.nodes, programs)
-        self.operator = Operator(world, self.nodes, self._admitted, f"{name}-new")
+        self.operator = Operator(world, self.nodes, self._admitted, f"{name}-new", len(self.founders))
         self.breaker.change_members = self.operator.change
 
     def start(self) -> None:
