@@ -285,7 +285,7 @@ class SimNode:
             await self.members.tend()
 
     def _hear_newcomers(self) -> None:
-        """For runs that need the hellos of members that were let in. Else these stay of the oldest version."""
+        """For runs that need the hellos between members that were let in and the others."""
 
     def _needed_index(self) -> int | None:
         """For `Compactor`, which cuts as much as it can: here is said how much this node keeps."""

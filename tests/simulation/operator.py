@@ -21,7 +21,7 @@ CHANGE_SECONDS = 3.0
 
 class Operator:
     """`new_node(id, address)` makes and starts a node that is to join. `host`: how its address begins. `taken`:
-    directories up to this number are the founders'."""
+    directories up to this number are the founders'. `version`: of the new nodes."""
 
     def __init__(
         self,
@@ -30,12 +30,14 @@ class Operator:
         new_node: Callable[[int, str], None],
         host: str = "new",
         taken: int = 0,
+        version: int = 1,
     ) -> None:
         self._world = world
         self._nodes = nodes
         self._new_node = new_node
         self._host = host
         self._taken = taken
+        self._version = version
         self.changes = 0  # that came about
         self._directories = 0  # of nodes that asked to be let in
         self._ids: dict[int, str] = {}  # what such a node was told, and its directory
@@ -52,7 +54,7 @@ class Operator:
         if what == "let in" and len(self._nodes) < MOST_NODES:
             self._directories += 1
             instance = f"{self._taken + self._directories:032x}"
-            work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, 1)
+            work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, self._version)
             if number % 3 == 0:  # its answers are lost, but for the last one's
                 heard = False
                 for seconds, last in ((0.05, False), (0.4, True)):

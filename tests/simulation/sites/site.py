@@ -89,7 +89,7 @@ class SiteNode(SimNode):
         self.names_histories = True
 
     def _hear_newcomers(self) -> None:
-        """One that was let in before the history had a name would keep it from ever getting one."""
+        """One that was let in before the history had a name knows no founders, and could never give it one."""
         membership = self.driver.committed_membership
         for member in () if membership.history else membership.members:
             if member.node_id not in self._identity.members:
@@ -133,7 +133,7 @@ class Site:
         self.watcher = SiteWatcher(world, list(self.founders))
         self.nodes = self.watcher.nodes
         self.breaker = Breaker(world, self.network, self.nodes, programs)
-        self.operator = Operator(world, self.nodes, self._admitted, f"{name}-new", len(self.founders))
+        self.operator = Operator(world, self.nodes, self._admitted, f"{name}-new", len(self.founders), NAMED_LEVEL)
         self.breaker.change_members = self.operator.change
 
     def start(self) -> None:
