@@ -103,7 +103,7 @@ def calls_a_lost_answer_a_refusal() -> AbstractContextManager[object]:
 #: Each, and the first seed that caught it when that was last looked for.
 _CAUGHT = {
     hides_that_a_pack_did_not_wait: 0,
-    shows_moments_that_a_pack_has_torn: 5,
+    shows_moments_that_a_pack_has_torn: 8,
     leaves_blobs_out: 0,
     opens_without_the_rest: 3,
     takes_writes_though_it_has_stopped: 0,
