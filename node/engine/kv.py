@@ -42,8 +42,8 @@ class KeyValueStore(Protocol):
     def around(self, family: str, key: bytes, within: int = 0) -> tuple[tuple[bytes, bytes] | None, bytes | None]:
         """The pair with the greatest key <= `key`, or None, and the key that follows it (or follows `key`).
 
-        Only keys that begin with the same `within` bytes as `key`, which is no shorter, are looked at: what was
-        removed beside them costs nothing.
+        `within`: 8, to look only at keys that begin with the same oid. What was removed beside them costs nothing
+        then.
         """
 
     def at_or_before(self, family: str, key: bytes) -> bytes | None:

@@ -23,7 +23,7 @@ from weakref import WeakSet
 import rocksdict
 from raftstorage.node.engine import latest_format
 from raftstorage.node.engine.api import EngineError, EngineWriteError
-from raftstorage.node.engine.cursors import BEHIND, NEAR_STEPS, Cursor, cursor_options
+from raftstorage.node.engine.cursors import BEHIND, NEAR_STEPS, PREFIX_BYTES, Cursor, check, in_order
 from raftstorage.node.engine.kept import LinkedFiles
 from raftstorage.node.engine.kv import FAMILIES, Change
 from raftstorage.node.engine.layout import FORMAT, STATE_KEY, read_state
@@ -50,6 +50,7 @@ _LOOK_BYTES = 16 << 10
 CACHE_BYTES = 64 << 20
 #: Of a usual block: the cache has room for as many blocks as fit with this size.
 _BLOCK_BYTES = 4 << 10
+_IN_ORDER = in_order()
 #: How long the end of the interpreter waits for a flush or a compaction.
 END_SECONDS = 10.0
 
@@ -62,14 +63,14 @@ def table_bytes(disk_bytes: int) -> int:
 
 def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     """What files are like is said here, not left to RocksDB's defaults, which change: nodes of the version before
-    open them when they are sent a snapshot, and after a way back. It takes a new feature level or disk format in
-    `node.versions` to change any of it."""
+    open them when they are sent a snapshot, and after a way back. A change that those cannot read takes a new
+    feature level or disk format in `node.versions`."""
     tables = rocksdict.BlockBasedOptions()
     tables.set_format_version(6)
     tables.set_checksum_type(rocksdict.ChecksumType.xxh3())
     # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order.
     tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, _BLOCK_BYTES))
-    # For lookups of transaction ids, nearly all of which are new.
+    # For lookups of transaction ids, nearly all of which are new, and of objects, which are in few tables.
     tables.set_bloom_filter(10, False)
     # Else indexes and filters take memory as the database grows. In parts: one lookup needs little of them.
     tables.set_cache_index_and_filter_blocks(True)
@@ -81,6 +82,8 @@ def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     options.create_if_missing(True)
     options.set_paranoid_checks(True)
     options.set_block_based_table_factory(tables)
+    # Filters have these beside the whole keys. A node that knows of no prefixes asks them for whole keys, as ever.
+    options.set_prefix_extractor(rocksdict.SliceTransform.create_fixed_prefix(PREFIX_BYTES))
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
     # What is large goes to files of its own when a memory table is flushed, and is not written again when tables
     # are compacted. lz4 costs a fifth more time for what is packed already, and saves time for what is not.
@@ -144,7 +147,6 @@ class RocksStore:
         self._flushing = threading.Lock()
         self._reclaiming = threading.Lock()
         self._cursors: list[Cursor] = []
-        self._cursor_options = cursor_options()
         _stores.add(self)
         self._unlogged = rocksdict.WriteOptions()
         self._unlogged.disable_wal = True  # type: ignore[method-assign, assignment]  # its stub is wrong
@@ -172,35 +174,22 @@ class RocksStore:
             try:
                 cursor = cursors.pop()
             except IndexError:
-                cursor = Cursor(self._db.iter(self._cursor_options))
-            answer = cursor.around(prefix + key, within + 1)
-            if answer is not None:
-                cursors.append(cursor)
-                return answer
-        pairs = self._db.iter()
-        if within:
-            # A step from the last key of its kind would walk over whatever was deleted behind it. (rocksdict's
-            # bounds for iterators point to memory that is freed.)
-            pairs.seek_for_prev(prefix + key[:within] + BEHIND)
-            if not pairs.valid():
-                self._check(pairs)
-                return None, None
-            last = pairs.key()
-            if last[: within + 1] != prefix + key[:within]:
-                return None, None
-            if last <= prefix + key:
-                return (last[1:], pairs.value()), None
+                cursor = Cursor(self._db)
+            answer = cursor.around(prefix + key)
+            cursors.append(cursor)
+            return answer
+        pairs = self._db.iter(_IN_ORDER)
         pairs.seek_for_prev(prefix + key)
         found = None
         if pairs.valid():
-            if (at := pairs.key())[:1] == prefix and at[1 : within + 1] == key[:within]:
+            if (at := pairs.key())[:1] == prefix:
                 found = (at[1:], pairs.value())
             pairs.next()
         else:
-            self._check(pairs)
+            check(pairs)
             pairs.seek(prefix + key)
         if not pairs.valid():
-            self._check(pairs)
+            check(pairs)
             return found, None
         following = pairs.key()
         return found, following[1:] if following[:1] == prefix else None
@@ -212,7 +201,7 @@ class RocksStore:
     def all_at_or_before(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         """See KeyValueStore."""
         prefix = _PREFIXES[family]
-        pairs = self._db.iter()
+        pairs = self._db.iter(_IN_ORDER)
         answer: dict[bytes, bytes | None] = {}
         for key in sorted(keys):  # what one search read is there for the next
             pairs.seek_for_prev(prefix + key)
@@ -220,14 +209,14 @@ class RocksStore:
             if pairs.valid():
                 found = pairs.key()
             else:
-                self._check(pairs)
+                check(pairs)
             answer[key] = found[1:] if found is not None and found[:1] == prefix else None
         return [answer[key] for key in keys]
 
     def pairs_at_or_before(self, family: str, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
         """See KeyValueStore."""
         prefix = _PREFIXES[family]
-        pairs = self._db.iter()
+        pairs = self._db.iter(_IN_ORDER)
         answer: list[tuple[bytes, bytes] | None] = []
         found: tuple[bytes, bytes] | None = None
         at = b""  # the key that follows the one that was found; b"": it is not known
@@ -246,35 +235,30 @@ class RocksStore:
                     pairs.next()
                     at = pairs.key() if pairs.valid() else b""
                 else:
-                    self._check(pairs)
+                    check(pairs)
                     found, at = None, b""
             answer.append(found)
         return answer
 
-    def _check(self, pairs: rocksdict.RdictIter) -> None:
-        """An iterator that is not valid is at the end, or has failed."""
-        with _doing("read"):
-            pairs.status()
-
     def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """See KeyValueStore."""
         prefix = _PREFIXES[family]
-        pairs = self._db.iter()
+        pairs = self._db.iter(_IN_ORDER)
         pairs.seek(prefix + start)
         while pairs.valid() and (key := pairs.key())[:1] == prefix:
             yield key[1:], pairs.value()
             pairs.next()
-        self._check(pairs)
+        check(pairs)
 
     def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """See KeyValueStore."""
         prefix = _PREFIXES[family]
-        pairs = self._db.iter()
+        pairs = self._db.iter(_IN_ORDER)
         pairs.seek_for_prev(prefix + start)
         while pairs.valid() and (key := pairs.key())[:1] == prefix:
             yield key[1:], pairs.value()
             pairs.prev()
-        self._check(pairs)
+        check(pairs)
 
     def prepare(self, changes: Sequence[Change]) -> Any:
         """See KeyValueStore."""

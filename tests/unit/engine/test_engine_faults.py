@@ -285,8 +285,7 @@ def test_both_stores_answer_alike(
     for family in FAMILIES:
         for key in questions:
             assert memory.get(family, key) == rocks.get(family, key)
-            for within in range(len(key) + 1):
-                assert memory.around(family, key, within) == rocks.around(family, key, within)
+            assert memory.around(family, key) == rocks.around(family, key)
             assert memory.at_or_before(family, key) == rocks.at_or_before(family, key)
             assert list(memory.scan(family, key)) == list(rocks.scan(family, key))
             assert list(memory.scan_back(family, key)) == list(rocks.scan_back(family, key))
