@@ -230,6 +230,7 @@ class Reader:
         self._connection = connection
         self._cache = cache
         self._classes = classes
+        self._latest: Any = Persistent  # the class of the latest reference, of which a ghost could be made
         # As `Unpickler`, but made in a third of the time: it need not be told for each record.
         methods = {"find_class": staticmethod(classes.find), "persistent_load": staticmethod(self._refer)}
         self._unpickler: type[pickle.Unpickler] = type("_Unpickler", (pickle.Unpickler,), methods)
@@ -268,6 +269,10 @@ class Reader:
         found = self._cache.get(oid)
         if found is not None:
             return found
+        if cls is self._latest:  # the references of a BTree's part, or of a list, are mostly to one class
+            found = cls.__new__(cls)
+            self._cache.new_ghost(oid, found)
+            return found
         if cls is None:
             return self._connection.get(oid)
         if type(cls) is tuple:
@@ -277,7 +282,10 @@ class Reader:
             found = cls.__new__(cls)
         except TypeError:  # since then the class needs arguments: its record may have them
             return self._connection.get(oid)
-        return self.keep(oid, found)
+        kept = self.keep(oid, found)
+        if kept is found:
+            self._latest = cls
+        return kept
 
     def keep(self, oid: bytes, ghost: Any) -> Any:
         """Puts a new object into the cache. A broken one stands for it if its class is not persistent any more:
