@@ -204,7 +204,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -223,6 +223,7 @@ class Welcome(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FINISHES_FIELD_NUMBER: _ClassVar[int]
     EXCLUSIVE_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -241,7 +242,8 @@ class Welcome(_message.Message):
     session: str
     finishes: bool
     exclusive: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ...) -> None: ...
+    commits: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing")
@@ -462,8 +464,10 @@ class Revision(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., size: _Optional[int] = ..., no_data: _Optional[bool] = ...) -> None: ...
 
 class ReadBarrier(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("known",)
+    KNOWN_FIELD_NUMBER: _ClassVar[int]
+    known: bytes
+    def __init__(self, known: _Optional[bytes] = ...) -> None: ...
 
 class ReadPoint(_message.Message):
     __slots__ = ("last_tid",)
@@ -948,16 +952,18 @@ class Aborted(_message.Message):
     def __init__(self) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("transaction_id", "transaction", "parts", "trace")
+    __slots__ = ("transaction_id", "transaction", "parts", "trace", "known")
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_FIELD_NUMBER: _ClassVar[int]
     transaction_id: bytes
     transaction: bytes
     parts: int
     trace: str
-    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ...) -> None: ...
+    known: bytes
+    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., known: _Optional[bytes] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("tid", "previous", "wanted")

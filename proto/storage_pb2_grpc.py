@@ -60,8 +60,8 @@ class StorageServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Calls(self, request_iterator, context):
-        """A line of a session, which the metadata "raftstorage-session" names: loads, votes and finishes, one at a time.
-        It begins with an empty event.
+        """A line of a session, which the metadata "raftstorage-session" names: loads, votes, finishes, commits and read
+        barriers, one at a time. It begins with an empty event.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

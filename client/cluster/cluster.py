@@ -146,7 +146,7 @@ class Cluster:
         self._replicas.table.first = own.random
         self.context = self._replicas.context  # of flows
         self._lines = Lines(self._replicas.table)
-        self._newest = Newest(self._ask_newest, self._soon)
+        self._newest = Newest(self.read_point_here, self._ask_newest, self._soon)
         self.metrics.standing = self._replicas.standing
         found = tracer()
         #: Its `lead` and `commit` take the place of these where commits are traced.
@@ -451,9 +451,15 @@ class Cluster:
         flow = policy.read(self.context, call, Z64, seconds, leader_first=True)
         return self._run(call.kind, flow)[0].read_point.last_tid
 
+    def read_point_here(self) -> bytes:
+        """As `read_point`, on a line: the changes up to it may be yet to come. Empty: no line tells it."""
+        era = self.feed.accepted_era
+        tid = self._lines.read_point(self.feed.newest)
+        return tid if era == self.feed.accepted_era else b""
+
     def newest(self) -> bytes:
-        """As `read_point`, but it waits for half a second at most, and not at all while no leader answers. Empty:
-        no node has told it."""
+        """As `read_point_here`, but it waits for half a second at most, and not at all while no leader answers.
+        Empty: no node has told it."""
         return self._newest.tid()
 
     def _ask_newest(self, result: Result[tuple[pb.Event, str]]) -> None:

@@ -30,14 +30,24 @@ AGAIN_SECONDS = 5.0
 SLOWEST = 32 << 10
 #: An answer that takes longer may never come.
 LATE_SECONDS = 0.5
+#: For a read barrier's answer, at most: the loop has the rest of a transaction's patience to ask other replicas.
+BARRIER_SECONDS = 0.25
 #: A line that was not used for so long is closed. Many proxies do that after a minute.
 IDLE_SECONDS = 50.0
-#: What lines take, but for votes and finishes of larger transactions.
-TAKEN, SMALL_BYTES = frozenset({"load_before", "vote", "finish"}), 64 << 10
+#: What flows send on lines, but for larger transactions. A flow's read barrier stays on the session's stream: its
+#: answer is to come behind the changes.
+TAKEN, SMALL_BYTES = frozenset({"load_before", "vote", "finish", "commit"}), 64 << 10
 #: What is read at once: most answers fit.
 SOME_BYTES = 64 << 10
 #: A struct timeval.
 _TIME = Struct("@ll")
+
+
+def taken_by(welcome: pb.Welcome) -> frozenset[str]:
+    """The calls that a node takes on lines. One of an earlier release ends a line that brings others."""
+    finishes = ["finish"] if welcome.finishes else []
+    commits = ["commit", "read_barrier"] if welcome.commits else []
+    return frozenset(["load_before", "vote", *finishes, *commits])
 
 
 class Line:
@@ -169,17 +179,28 @@ class Lines:
         """As `ask`, for what a flow sends. None also if it is not for lines, or not for that replica."""
         kind, message, _, size = send.call
         replica = self._table.replicas.get(send.address)
-        if (
-            replica is None
-            or kind not in TAKEN
-            or size > SMALL_BYTES
-            or (kind == "finish" and not replica.finishes)
-        ):
+        if replica is None or kind not in TAKEN or size > SMALL_BYTES or kind not in replica.on_lines:
             return None
         leads = kind != "load_before"
         if leads and replica.node_id != self._table.leader_id:
             return None
         return self.ask(replica, pb.Request(id=1, **{kind: message}), patience, leads=leads)
+
+    def read_point(self, known: bytes) -> bytes:
+        """The newest tid that was committed before this call, as the leader tells it; the changes behind `known`
+        follow on the session's stream. Empty: the loop is to ask."""
+        leader = self._table.leader()
+        if leader is None or leader.suspect or "read_barrier" not in leader.on_lines:
+            return b""
+        request = pb.Request(id=1, read_barrier=pb.ReadBarrier(known=known))
+        try:
+            event = self.ask(leader, request, min(self._table.hedge_delay(leader), BARRIER_SECONDS), leads=True)
+        except OSError:
+            return b""
+        if event is None:
+            self.open_soon(leader.address)
+            return b""
+        return event.read_point.last_tid
 
     def ask(
         self, replica: Replica, request: pb.Request, patience: float, *, leads: bool = False

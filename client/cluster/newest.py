@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -19,9 +20,12 @@ Ask = Callable[[Result[tuple[pb.Event, str]]], object]
 
 
 class Newest:
-    """`soon`: has the loop call a function."""
+    """`ask_here`: asks in the calling thread; empty: `ask` is to. `soon`: has the loop call a function."""
 
-    def __init__(self, ask: Ask, soon: Callable[[Callable[[], object]], object]) -> None:
+    def __init__(
+        self, ask_here: Callable[[], bytes], ask: Ask, soon: Callable[[Callable[[], object]], object]
+    ) -> None:
+        self._ask_here = ask_here
         self._ask = ask
         self._soon = soon
         self._arrived: deque[Waiter[bytes]] = deque()  # threads that no question was sent for yet
@@ -32,11 +36,14 @@ class Newest:
         """The newest tid that was committed before this call. Empty: no leader tells it in time."""
         if self._unanswered is not None and not self._unanswered.done:
             return b""
+        until = time.monotonic() + PATIENCE
+        if tid := self._ask_here():
+            return tid
         waiter: Waiter[bytes] = Waiter()
         self._arrived.append(waiter)
         self._soon(self._send)
         try:
-            return waiter.wait(PATIENCE)
+            return waiter.wait(max(0.0, until - time.monotonic()))
         except TimeoutError:
             self._unanswered = self._latest
             return b""

@@ -24,6 +24,7 @@ from ..flows.cluster_errors import AccessDenied, ClusterError, ProtocolMismatch,
 from ..flows.policy import Backoff, Call, Replica
 from ..flows.refusals import Random
 from .call_parts import Callback, TakeBack, Transfer
+from .lines import taken_by
 
 log = logging.getLogger(__name__)
 
@@ -343,7 +344,7 @@ class Connection:
         self._moved = (0, 0)
         self.replica.node_id = first.welcome.node_id
         self.replica.applied = first.welcome.last_tid
-        self.replica.finishes = first.welcome.finishes
+        self.replica.on_lines = taken_by(first.welcome)
         self.replica.connected = True
         self.replica.trouble = ""
         try:

@@ -550,9 +550,10 @@ class Replicas:
 
     def commit(self, transaction_id: bytes, body: Body, voted_at: str, timeout: float, trace: str = "") -> Flow:
         """Commits exactly once. `voted_at`: the address of the leader that holds the vote; empty: no vote."""
-        whole = partial(policy.commit, transaction_id, body, trace)
+        known = self._feed.newest
+        whole = partial(policy.commit, transaction_id, body, trace, known)
         if voted_at:
-            finish = pb.Finish(transaction_id=transaction_id, trace=trace, known=self._feed.newest)
+            finish = pb.Finish(transaction_id=transaction_id, trace=trace, known=known)
             call = Call("finish", finish, size=size_of(body))
             if isinstance(body, LargeBody):  # perhaps all of it has to be sent again
                 timeout += body.parts.seconds

@@ -58,7 +58,7 @@ class Call(NamedTuple):
     """A request without its id: the name of its field in `Request`, and the message.
 
     `parts` (of a large transaction's Vote or Commit) are sent before it on the same stream, in order. A failure
-    that answers one of them is the call's answer. `size`: of the transaction that is voted on or finished.
+    that answers one of them is the call's answer. `size`: of the transaction that is voted on or committed.
     """
 
     kind: str
@@ -75,14 +75,15 @@ def vote(transaction_id: bytes, body: Body) -> Call:
     return Call("vote", pb.Vote(transaction_id=transaction_id, transaction=body), size=len(body))
 
 
-def commit(transaction_id: bytes, body: Body, trace: str = "") -> Call:
-    """Both phases of committing `body` in one request. `trace`: see Commit."""
+def commit(transaction_id: bytes, body: Body, trace: str = "", known: bytes = b"") -> Call:
+    """Both phases of committing `body` in one request. `trace`, `known`: see Commit."""
     if isinstance(body, LargeBody):
         message = pb.Commit(
             transaction_id=transaction_id, transaction=body.rest, parts=len(body.parts), trace=trace
         )
-        return Call("commit", message, body.parts)
-    return Call("commit", pb.Commit(transaction_id=transaction_id, transaction=body, trace=trace))
+        return Call("commit", message, body.parts, body.size)
+    message = pb.Commit(transaction_id=transaction_id, transaction=body, trace=trace, known=known)
+    return Call("commit", message, size=len(body))
 
 
 class Send(NamedTuple):
@@ -137,7 +138,7 @@ class Replica:
     """One replica's state. `trouble`: why it could not be reached the last time; `outstanding`: open requests;
     `applied`: the newest tid seen on its stream; `latency`: of reads, in seconds, smoothed. `far`: its zone is
     not the client's. `weight`: its part of the reads; `served`: what `ReplicaTable.reader` has given it, in parts
-    of that. `way`: how its stream goes, for `lines`; None: there is none. `finishes`: lines take a Finish.
+    of that. `way`: how its stream goes, for `lines`; None: there is none. `on_lines`: the calls that lines take.
     `arriving`: gives the bytes that have come of an unfinished message. `awaited`: by a line there.
     """
 
@@ -154,7 +155,7 @@ class Replica:
     weight: int = EVEN
     served: float = 0.0
     way: Way | None = None
-    finishes: bool = False
+    on_lines: Container[str] = ("load_before", "vote")
     arriving: Callable[[], int] = int
     awaited: bool = False
 

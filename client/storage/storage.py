@@ -335,7 +335,8 @@ class ClientStorage(
     def hear_all(self) -> None:
         """Waits until lastTransaction() is no older than any commit that was acknowledged before the call."""
         with as_zodb():
-            self.cluster.feed.wait_for(self.cluster.read_point(), self.delivery_timeout)
+            cluster = self.cluster
+            cluster.feed.wait_for(cluster.read_point_here() or cluster.read_point(), self.delivery_timeout)
 
     @property
     def wanted(self) -> int:

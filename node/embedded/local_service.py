@@ -128,7 +128,7 @@ class LocalService(StorageService):
         self.guests = Guests(self._sessions, LocalSession)
         self._names_files = False
         self._putting: set[asyncio.Task[None]] = set()
-        self._requests = {**self._requests, "finish": self._finish_asked}
+        self._requests = {**self._requests, "finish": self._finish_asked, "read_barrier": self._barrier_asked}
 
     def _others(self) -> int:
         return super()._others() + self.loads.count
@@ -220,6 +220,13 @@ class LocalService(StorageService):
                 self._transacting.finish(asked, answer)
             else:
                 self._conclude(*done, answer)
+
+    def _barrier_asked(self, asked: pb.ReadBarrier, answer: Answer) -> None:
+        """No other node can have acknowledged a commit, and this one has applied all that it did."""
+        if self._driver.is_ready_leader:
+            answer(pb.Event(read_point=pb.ReadPoint(last_tid=self._driver.engine.last_tid)))
+        else:
+            self._barriers.ask(asked, answer)
 
     def _conclude(self, claim: Claim, outcome: Applied, reply: Reply) -> None:
         """Tells all clients of a transaction that was applied alone, and answers its own."""

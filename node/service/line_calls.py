@@ -69,7 +69,7 @@ class _Line:
         self._session = session
         self._stream = stream
         self._asked = False
-        self._known = b""  # the client that asks for a Finish has heard of all changes up to this tid
+        self._known = b""  # the client has heard of all changes up to this tid
 
     def take(self, request: pb.Request) -> None:
         """Most loads are answered here; the rest goes the way of the session's requests."""
@@ -89,13 +89,16 @@ class _Line:
                     lines.metrics.loads["ok"] += 1
                     lines.metrics.call_seconds.observe(perf_counter() - begun, call)
                     return
+        elif call != "vote":
+            self._known = getattr(request, call).known
         elif request.vote.transaction_id in session.aborted:
             self._reply(failed(pb.INVALID, "the transaction was aborted"))
             return
-        self._known = request.finish.known
         lines.handle(session, request, self._reply)
 
     def _reply(self, event: pb.Event) -> None:
         if event.HasField("committed") and b"" < event.committed.previous <= self._known:
             self._session.heard_on_line(event.committed.tid)
+        elif event.HasField("read_point") and event.read_point.last_tid > self._known:
+            self._session.hurry()  # the client waits for the changes up to there
         self._asked = not self._stream.write_now(event)

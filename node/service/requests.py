@@ -75,7 +75,7 @@ REQUESTS: Mapping[str, Kind[Parts]] = {
     "read_transactions": Kind(_reads(find.read_transactions), validation.check_read_transactions),
     "transaction_log": Kind(_reads(find.transaction_log), validation.check_transaction_log),
     "size": Kind(_reads(find.database_size)),
-    "read_barrier": Kind(lambda node: node.barriers.ask),
+    "read_barrier": Kind(lambda node: node.barriers.ask, on_lines=True),
     "pack_progress": Kind(lambda node: node.packs.progress),
     "pack": Kind(_pack, validation.check_pack, not_leader),
     "subscribe": Kind(lambda node: node.copies.subscribe, validation.check_subscribe, not_leader),
@@ -95,7 +95,7 @@ REQUESTS: Mapping[str, Kind[Parts]] = {
     ),
     "commit": Kind(
         lambda node: node.transacting.begin, validation.check_identity, not_leader,
-        commits=True, writes=True, weight="transaction", counts=count_commit,
+        commits=True, writes=True, weight="transaction", on_lines=True, counts=count_commit,
     ),
     "finish": Kind(
         lambda node: node.transacting.finish, validation.check_identity, not_leader,

@@ -423,7 +423,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         welcome = welcome_message(
             self._driver, self._identity.cluster_id, self._limits, speaks, self._leader(), self._share
         )
-        welcome.session, welcome.finishes, welcome.exclusive = session.name, True, self.exclusive
+        welcome.session, welcome.exclusive = session.name, self.exclusive
+        welcome.finishes = welcome.commits = True
         welcome.set_back = set_back
         welcome.read_only = not includes(roles, "writer")
         term, leader = self._driver.term, self._driver.leader

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from raftstorage.client.cluster import lines
-from raftstorage.client.cluster.lines import SLOWEST, Lines
-from raftstorage.client.flows.policy import Call, Replica, ReplicaTable, Send
+from raftstorage.client.cluster.lines import SLOWEST, Lines, taken_by
+from raftstorage.client.flows.policy import Call, Replica, ReplicaTable, Send, commit
 from raftstorage.node.rpc.server import Server
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto import storage_pb2_grpc
@@ -126,6 +126,27 @@ def test_lines_that_there_are_are_used_where_another_one_is_refused(world: tuple
     node, replica, made = world
     made._later[node.address] = time.monotonic() + 60
     assert load(made, replica, b"one") == b"one"
+
+
+@pytest.mark.parametrize("takes", [False, True])
+def test_commits_and_barriers_go_on_lines_of_a_leader_that_takes_them(takes: bool) -> None:
+    """A node of an earlier release would end the line, and the commit's outcome be in doubt."""
+    with nodes(1) as ((node,), table):
+        replica, made = table.replicas[node.address], Lines(table)
+        replica.node_id = table.leader_id = 1
+        replica.on_lines = taken_by(pb.Welcome(finishes=True, commits=takes))
+        made.open(node.address)
+        node.answer = lambda stream, request: stream.write_now(
+            pb.Event(read_point=pb.ReadPoint(last_tid=request.read_barrier.known + b"+1"))
+        )
+        assert made.read_point(b"known") == (b"known+1" if takes else b"")
+        assert (ask(made, replica, commit(b"id", b"small")) is not None) is takes
+        assert ask(made, replica, commit(b"id", bytes(lines.SMALL_BYTES + 1))) is None
+        assert ask(made, replica, Call("read_barrier", pb.ReadBarrier())) is None
+        node.answer = lambda stream, request: None
+        assert made.read_point(b"known") == b""
+        replica.way = None
+        made.sort_out()
 
 
 def test_large_answers_are_whole(world: tuple[Node, Replica, Lines]) -> None:

@@ -59,7 +59,7 @@ def test_threads_that_begin_at_once_ask_once() -> None:
         turns.append(turn)
         all_there.release()
 
-    it, found = Newest(asked.append, soon), []
+    it, found = Newest(bytes, asked.append, soon), []
     threads = [threading.Thread(target=lambda: found.append(it.tid())) for _ in range(5)]
     for thread in threads:
         thread.start()
