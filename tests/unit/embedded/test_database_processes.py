@@ -64,7 +64,8 @@ def test_a_directory_that_is_deleted_while_it_is_used_takes_no_more(place: str, 
         try:
             commit(storage, b"nobody finds this again")
         except (EmbeddedError, CommitOutcomeUnknown) as error:  # one may have been on its way
-            return "was moved or removed" in str(error)
+            # A node that has missed a file before its lock has ended by that, and the next one finds nothing.
+            return "was moved or removed" in str(error) or "there is no database" in str(error)
         return False
 
     wait_for(refused, "the node to notice")
