@@ -46,6 +46,10 @@ class Revision(NamedTuple):
     next_serial: bytes | None
 
 
+#: Makes a named tuple in a third of the time of its class.
+_new = tuple.__new__
+
+
 class Figures(NamedTuple):
     """The current `entries` and `bytes`, and counters; and what a `ReadAhead` has to tell of itself."""
 
@@ -60,7 +64,10 @@ class Figures(NamedTuple):
 
 
 class _Entry:
-    __slots__ = ("data", "gone", "next_serial", "oid", "serial", "size", "uses")
+    """`older`: the object's next revision in the cache. A tuple of them for each object would double what Python's
+    collector of cycles has to walk over. One that is dropped keeps it, for a thread that stands there."""
+
+    __slots__ = ("data", "gone", "next_serial", "oid", "older", "serial", "size", "uses")
 
     def __init__(self, oid: bytes, data: bytes, serial: bytes, next_serial: bytes | None) -> None:
         self.oid = oid
@@ -69,11 +76,21 @@ class _Entry:
         self.next_serial = next_serial
         self.size = len(data) + OVERHEAD_BYTES
         self.uses = 0
+        self.older: _Entry | None = None
         self.gone = False  # not found any more, but still in a queue
 
 
-def _among(held: tuple[_Entry, ...], new: _Entry) -> tuple[_Entry, ...] | None:
-    """An object's newest revisions with `new`. None: it is not to be stored; if it is there, its end is noted."""
+def _from(entry: _Entry | None) -> Iterator[_Entry]:
+    """An object's revisions, from this one to the oldest."""
+    while entry is not None:
+        yield entry
+        entry = entry.older
+
+
+def _among(newest: _Entry, new: _Entry) -> _Entry | None:
+    """Puts `new` among an object's revisions, and returns the newest. None: it is not to be stored; if it is
+    there, its end is noted."""
+    held = list(_from(newest))
     position = 0
     while position < len(held) and held[position].serial > new.serial:
         position += 1
@@ -85,7 +102,13 @@ def _among(held: tuple[_Entry, ...], new: _Entry) -> tuple[_Entry, ...] | None:
         return None  # a newer revision is cached: this one is not current any more
     if position == MOST_REVISIONS:
         return None
-    return (*held[:position], new, *held[position : MOST_REVISIONS - 1])
+    new.older = held[position] if position < len(held) else None
+    if position:
+        held[position - 1].older = new
+    held.insert(position, new)
+    if len(held) > MOST_REVISIONS:
+        held[-2].older, held[-1].gone = None, True
+    return held[0]
 
 
 class RecordCache:
@@ -96,7 +119,7 @@ class RecordCache:
         self.max_bytes = max_bytes
         self._most_remembered = remembered
         self._lock = threading.Lock()
-        self._entries: dict[bytes, tuple[_Entry, ...]] = {}  # by oid, newest first; never changed in place
+        self._entries: dict[bytes, _Entry] = {}  # by oid, the newest
         self._small: deque[_Entry] = deque()
         self._main: deque[_Entry] = deque()
         self._ahead: deque[_Entry] = deque()  # read ahead, and not used yet
@@ -144,8 +167,8 @@ class RecordCache:
                 if held is not None:
                     if self._unsaved is not None:
                         self._note(oid)
-                    if held[0].next_serial is None and held[0].serial < tid:
-                        held[0].next_serial = tid
+                    if held.next_serial is None and held.serial < tid:
+                        held.next_serial = tid
                 if len(changed) > self._most_remembered:
                     self._forgotten = max(self._forgotten, changed.popitem(last=False)[1])
             self._known = max(self._known, tid)
@@ -154,7 +177,8 @@ class RecordCache:
 
     def load_before(self, oid: bytes, before: bytes) -> Revision | None:
         """The newest revision before the tid `before`, if it is cached. `before` is at most `known` + 1."""
-        for entry in self._entries.get(oid, ()):
+        entry = self._entries.get(oid)
+        while entry is not None:
             if entry.serial < before:
                 next_serial = entry.next_serial
                 if next_serial is not None and next_serial < before:
@@ -162,13 +186,14 @@ class RecordCache:
                 if entry.uses < _MOST_USES:
                     entry.uses += 1
                 self._hits += 1
-                return Revision(entry.data, entry.serial, next_serial)
+                return _new(Revision, (entry.data, entry.serial, next_serial))
+            entry = entry.older
         self.misses += 1
         return None
 
     def load_serial(self, oid: bytes, serial: bytes) -> bytes | None:
         """The data of that revision, if it is cached."""
-        for entry in self._entries.get(oid, ()):
+        for entry in _from(self._entries.get(oid)):
             if entry.serial == serial:
                 if entry.uses < _MOST_USES:
                     entry.uses += 1
@@ -179,9 +204,11 @@ class RecordCache:
 
     def peek(self, oid: bytes, before: bytes) -> bytes | None:
         """The data that `load_before` would find. Does not count as a use."""
-        for entry in self._entries.get(oid, ()):
+        entry = self._entries.get(oid)
+        while entry is not None:
             if entry.serial < before and (entry.next_serial is None or entry.next_serial >= before):
                 return entry.data
+            entry = entry.older
         return None
 
     def has(self, oid: bytes, before: bytes) -> bool:
@@ -211,16 +238,14 @@ class RecordCache:
                 newest = self._changed.get(oid, Z64)
                 if as_of < self._forgotten or (newest > as_of and newest > serial):
                     return False
-            held = self._entries.get(oid, ())
+            held = self._entries.get(oid)
             entry = _Entry(oid, data, serial, next_serial)
-            revisions = _among(held, entry) if held else (entry,)
-            if revisions is None:
+            first = entry if held is None else _among(held, entry)
+            if first is None:
                 return False
             if self._unsaved is not None:
                 self._note(oid)
-            self._entries[oid] = revisions
-            if len(held) == MOST_REVISIONS:
-                held[-1].gone = True
+            self._entries[oid] = first
             self._bytes += entry.size
             self._count += 1
             if not asked:
@@ -289,10 +314,12 @@ class RecordCache:
             if self._unsaved is not None:
                 self._note(entry.oid)
             held = self._entries[entry.oid]
-            if len(held) == 1:
+            if held is not entry:
+                next(each for each in _from(held) if each.older is entry).older = entry.older
+            elif entry.older is None:
                 del self._entries[entry.oid]
             else:
-                self._entries[entry.oid] = tuple(each for each in held if each is not entry)
+                self._entries[entry.oid] = entry.older
         self._bytes -= entry.size
         self._count -= 1
 
@@ -322,7 +349,7 @@ class RecordCache:
 
     def current(self, oid: bytes, known: bytes) -> Revision | None:
         """The revision that was current at `known`, if it is cached. Does not count as a use."""
-        for entry in self._entries.get(oid, ()):
+        for entry in _from(self._entries.get(oid)):
             if entry.serial <= known:
                 next_serial = entry.next_serial
                 ended = next_serial is not None and next_serial <= known

@@ -109,18 +109,24 @@ class _Read:
 
 
 class _Trip:
-    """Objects that were asked for together; once they are here, those that came. `left`: not used yet.
-    `arriving`: the loop puts them into the cache, and `arrived` is yet to be set."""
+    """Objects that were asked for together; once they are here, those that came. `left`: not used yet. `plain`:
+    those that refer to no other. `arriving`: the loop puts them into the cache, and `arrived` is yet to be set."""
 
-    __slots__ = ("arrived", "arriving", "asked", "count", "left", "walk")
+    __slots__ = ("arrived", "arriving", "asked", "count", "left", "plain", "walk")
 
     def __init__(self, oids: Iterable[bytes], walk: _Walk | None) -> None:
         self.asked = list(oids)
         self.left = set(self.asked)
         self.count = len(self.left)
+        self.plain: Container[bytes] = ()
         self.walk = walk
         self.arriving = False
         self.arrived = threading.Event()
+
+    def is_used(self) -> bool:
+        """Whether its walk is to go on."""
+        used = self.count - len(self.left)
+        return used >= _ENOUGH or 2 * used >= self.count
 
     def unreached(self, came: Container[bytes]) -> set[bytes]:
         """Objects asked for behind the last that came: the replica followed other records' references first."""
@@ -218,13 +224,12 @@ class ReadAhead:
             self._used += 1
             self._follow(oid)
             walk = trip.walk
-            used = trip.count - len(trip.left)
-            if walk is not None and trip is walk.latest and (used >= _ENOUGH or 2 * used >= trip.count):
+            if walk is not None and trip is walk.latest and trip.is_used():
                 walk.window = min(2 * walk.window, self.most)
                 self._go_on(walk)
                 # Else the loop gets the interpreter, and the replica the request, when all that came is used up.
                 self._cluster.rouse()
-        if self.most:
+        if self.most and oid not in trip.plain:
             self.loaded(data)
 
     # ---- walks -----------------------------------------------------------------------------------------
@@ -341,7 +346,8 @@ class ReadAhead:
             trip.left, trip.count = set(came), len(came)
             if trip.walk is not None:
                 trip.walk.again = trip.unreached(came)
-                trip.walk.seen.update([oid for oid, data in came.items() if not REFERENCE.search(data)])
+                trip.plain = plain = {oid for oid, data in came.items() if not REFERENCE.search(data)}
+                trip.walk.seen |= plain
             if trip in self._trips:
                 self.expected.update(dict.fromkeys(came, trip))
 

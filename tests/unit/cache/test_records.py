@@ -8,7 +8,7 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
-from raftstorage.client.cache.records import MOST_REVISIONS, OVERHEAD_BYTES, RecordCache, Revision
+from raftstorage.client.cache.records import MOST_REVISIONS, OVERHEAD_BYTES, RecordCache, Revision, _from
 
 
 def t(number: int) -> bytes:
@@ -19,7 +19,7 @@ A, B = t(1), t(2)
 
 
 def entries(cache: RecordCache) -> list[Any]:
-    return [entry for held in cache._entries.values() for entry in held]
+    return [entry for held in cache._entries.values() for entry in _from(held)]
 
 
 def test_a_current_revision_ends_when_a_change_is_told() -> None:
@@ -119,7 +119,7 @@ def test_an_object_that_changes_all_the_time_keeps_its_newest_revisions() -> Non
         cache.invalidate(t(serial), [t(1)])
         cache.store(t(1), b"data %d" % serial, t(serial), None, t(serial))
         assert cache.figures().bytes <= cache.max_bytes
-    held = cache._entries[t(1)]
+    held = _from(cache._entries[t(1)])
     assert [entry.serial for entry in held] == [t(last - back) for back in range(MOST_REVISIONS)]
     for back in range(MOST_REVISIONS):
         found = cache.load_before(t(1), t(last + 1 - back))
