@@ -1,8 +1,8 @@
 """The durable transaction log: segments, checksums, group commit; entries go from the front in whole segments.
 
 The log is a folder of segments `<sequence>.segment`, sequences rising from 1; "The front" below says which may be
-missing. A segment is preallocated, so that a sync writes data and not the file's size. All integers are
-big-endian. This is format 2.
+missing. A segment is preallocated, so that a sync writes data and not the file's size, and zeros are written
+ahead of small appends. All integers are big-endian. This is format 2.
 
     segment = header | record ... record | zeros
     header  = magic "RaftWAL\\0" | format u32 | sequence u64 | size u64 | first index u64 | previous end u64

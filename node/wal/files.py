@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -40,6 +41,9 @@ class Files(Protocol):
     def read(self, descriptor: int, length: int, offset: int) -> bytes: ...
     def write(self, descriptor: int, data: bytes, offset: int) -> None:
         """All of it, or OSError."""
+
+    def zero(self, descriptor: int, offset: int, length: int) -> None:
+        """Writes what are zeros already, at most 1 MiB: later writes there are synced sooner."""
 
     def begin_sync(self, descriptor: int) -> None:
         """Lets a `sync` that follows take less long."""
@@ -102,6 +106,10 @@ class SystemFiles:
         written = os.pwrite(descriptor, data, offset)
         while written < len(data):
             written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
+
+    def zero(self, descriptor: int, offset: int, length: int) -> None:
+        with suppress(OSError):  # a file system that copies on write may lack the room, and has gained nothing
+            os.pwrite(descriptor, _ZEROS[:length], offset)
 
     def begin_sync(self, descriptor: int) -> None:
         durable.begin_sync(descriptor)

@@ -15,6 +15,9 @@ TEMPORARY = ".new"
 _ZEROS = bytes(1 << 20)
 #: Longer parts of what is appended are written alone: to join them would be another copy.
 _LARGE_BYTES = 64 << 10
+#: A sync of a block that was only allocated also writes the file system's own records. So small appends have
+#: blocks written ahead, many with one sync.
+_BLOCK_BYTES, _AHEAD_BYTES = 4 << 10, 64 << 10
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -36,6 +39,7 @@ class Segment:
         self.fd = fd
         self.end = end
         self.written = 0.0
+        self._zeroed = 0  # the offset up to which blocks were written ahead
 
     @staticmethod
     def name(sequence: int) -> str:
@@ -92,9 +96,13 @@ class Segment:
         """Durable when it returns; OSError leaves it unknown what the disk holds. `meanwhile`: see
         `Wal.write_many`."""
         end = self.end
-        for data in (b"".join(parts),) if sum(map(len, parts)) < _LARGE_BYTES else _joined(parts):
+        size = sum(map(len, parts))
+        for data in (b"".join(parts),) if size < _LARGE_BYTES else _joined(parts):
             self._files.write(self.fd, data, end)
             end += len(data)
+        if end > self._zeroed and size < _BLOCK_BYTES:
+            self._zeroed = min(end + _AHEAD_BYTES, self.size)
+            self._files.zero(self.fd, end, self._zeroed - end)
         if meanwhile is not None:
             self._files.begin_sync(self.fd)
             meanwhile()

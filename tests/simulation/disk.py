@@ -115,6 +115,9 @@ class SimFiles:
         self._put(file, data, offset)
         self._point("after write")
 
+    def zero(self, descriptor: int, offset: int, length: int) -> None:
+        assert self.read(descriptor, length, offset) == bytes(length), "what was written would be lost"
+
     def begin_sync(self, descriptor: int) -> None: ...
 
     def sync(self, descriptor: int) -> None:

@@ -165,6 +165,7 @@ class ModelDisk:
             del file.content[size:]
             file.writes += 1
 
+    def zero(self, descriptor: int, offset: int, length: int) -> None: ...
     def begin_sync(self, descriptor: int) -> None: ...
 
     def sync(self, descriptor: int) -> None:

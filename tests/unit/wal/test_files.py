@@ -7,6 +7,8 @@ import os
 from pathlib import Path
 
 import pytest
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.node.wal import Wal
 from raftstorage.node.wal.files import SYSTEM
 
 SIZE = (2 << 20) + 4096
@@ -53,3 +55,33 @@ def test_no_file_stays_open_and_names_are_synced_as_contents_are(
     with pytest.raises(OSError, match="No space"):
         SYSTEM.create(tmp_path / "next", 4096)
     assert done[4:] == ["close"]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_zeros_are_written_ahead_of_small_entries_where_there_is_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_room: bool
+) -> None:
+    zeroed: list[int] = []
+    real = os.pwrite
+
+    def pwrite(descriptor: int, data: bytes, offset: int) -> int:
+        if not any(data):
+            zeroed.append(offset + len(data))
+            if not has_room:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return real(descriptor, data, offset)
+
+    wal = Wal.open(tmp_path, segment_bytes=300_000, least_bytes=300_000)
+    sizes = [50_000, 50_000, *[1000] * 180]
+    entries = [Entry(1, index, EntryKind.COMMAND, b"x" * size) for index, size in enumerate(sizes, 1)]
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", pwrite)
+        for entry in entries:
+            wal.write(None, [entry])
+            assert bool(zeroed) is (entry.index > 2), "large ones would be written twice"
+    wal.close()
+    assert len(zeroed) == 3
+    assert zeroed[-1] <= 300_000 == next(tmp_path.glob("*.segment")).stat().st_size
+    wal = Wal.open(tmp_path)
+    assert list(wal.entries(1, len(entries) + 1, 1 << 20)) == entries
+    wal.close()
