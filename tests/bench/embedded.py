@@ -12,6 +12,7 @@
 - idle: processor time of an open database that nobody uses, a second: in the seconds after a commit, until its
   node rests, and from then on. Of a shared one: of a client and the process that serves it together.
 - shared: commits and walks of a process that shares its directory with another one, beside those of a lone one.
+  The other one does nothing, and hears of each commit. With `open`, a commit is a whole `db.transaction()`.
 
 The figures are medians of all rounds, and a ratio is the median of the rounds' ones: above 1 we are quicker.
 `--only`: part of a name.
@@ -91,7 +92,23 @@ class Side:
         self._db.close()
 
 
-def per_second(name: str, seconds: float, side: Side) -> float:
+class Transacting:
+    """As `Side`, through `open`: each commit is a transaction that begins with the newest state."""
+
+    def __init__(self, storage: Any) -> None:
+        self._db = open_ours(storage)
+        with self._db.transaction() as connection:
+            connection.root["one"] = PersistentMapping(text="x" * 200, number=0)
+
+    def commit(self) -> None:
+        with self._db.transaction() as connection:
+            connection.root["one"]["number"] += 1
+
+    def close(self) -> None:
+        self._db.close()
+
+
+def per_second(name: str, seconds: float, side: Side | Transacting) -> float:
     work = getattr(side, name)
     return rate(lambda number: work(), seconds)
 
@@ -162,13 +179,13 @@ def new(make: Open, folders: Iterator[Path]) -> Any:
 
 
 @contextmanager
-def shared(folder: Path) -> Iterator[None]:
-    """Another process has the database there open, too, and a third one serves both."""
-    with sharing(f"embedded:{folder}") as other, closing(embedded(folder)):
+def shared(folder: Path, **options: Any) -> Iterator[Any]:
+    """A storage. Another process has the database there open, too, and a third one serves both."""
+    with sharing(f"embedded:{folder}") as other, closing(embedded(folder, **options)) as storage:
         assert other.ask("here") in ("True", "False")
         while owner(folder) in (None, os.getpid(), other.process.pid):
             time.sleep(0.1)
-        yield
+        yield storage
 
 
 def main(
@@ -214,13 +231,19 @@ def main(
             places = {name: folder / f"{name} process" for name in ("shared", "lone")}
             for place in places.values():
                 fill(embedded(place), objects)
-            stack.enter_context(shared(places["shared"]))
             heading("", *places, "ratio")
             makers = {name: partial(embedded, place) for name, place in places.items()}
-            compare("shared: walk, objects a second, open()", makers, partial(walk, True, objects))
-            compare("shared: walk, objects a second, ZODB.DB", makers, partial(walk, False, objects))
-            both = {name: stack.enter_context(closing(Side(make(cache_size=0)))) for name, make in makers.items()}
-            compare("shared: commits a second", both, partial(per_second, "commit", seconds))
+            with shared(places["shared"]):
+                compare("shared: walk, objects a second, open()", makers, partial(walk, True, objects))
+                compare("shared: walk, objects a second, ZODB.DB", makers, partial(walk, False, objects))
+            for name, kind, consistency in (("open()", Transacting, "latest"), ("ZODB.DB", Side, "snapshot")):
+                with (
+                    shared(next(folders), consistency=consistency) as second,
+                    closing(kind(second)) as one,
+                    closing(kind(embedded(next(folders), consistency=consistency))) as lone,
+                ):
+                    measure = partial(per_second, "commit", seconds)
+                    compare(f"shared: commits a second, {name}", {"shared": one, "lone": lone}, measure)
         if only in "disk":
             row("disk: KB of a new one", *(disk(make, next(folders)) / 1000 for make in KINDS.values()), "")
         if only in "idle":
