@@ -16,7 +16,8 @@ def timestamp_tid(now: float) -> bytes:
 
     A clock before 1970 counts as 1970, one after LAST_GIVEN as that: it must not use all tids up.
     """
-    now = min(max(now, 0.0), _LAST_SECOND)
+    if not 0.0 <= now <= _LAST_SECOND:
+        now = min(max(now, 0.0), _LAST_SECOND)
     return _begin(now // 60) + int(now % 60 / _SECOND_UNIT).to_bytes(4)
 
 

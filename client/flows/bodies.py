@@ -44,7 +44,8 @@ class Record(NamedTuple):
 
     def add_to(self, transaction: pb.Transaction) -> None:
         if not (self.no_data or self.data_tid) and self.blob is None:  # as nearly all
-            transaction.records.add(oid=self.oid, base_serial=self.base_serial, data=self.data)
+            added = transaction.records.add()  # to fill it in place takes half of the time
+            added.oid, added.base_serial, added.data = self[:3]
             return
         transaction.records.add(
             oid=self.oid,

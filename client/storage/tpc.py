@@ -63,8 +63,11 @@ def head_of(transaction: Any, tid: bytes | None, status: str | bytes) -> pb.Tran
             if len(text) > TEXT_BYTES:
                 of = f"transaction {tid.hex()}: " if tid else ""
                 raise InvalidRequest(f"{of}{name} is longer than {TEXT_BYTES} bytes")
-    status = as_bytes(status)
-    return pb.Transaction(user=user, description=description, extension=extension, tid=tid or b"", status=status)
+    head = pb.Transaction()
+    head.status = as_bytes(status)
+    if user or description or extension or tid:
+        head.user, head.description, head.extension, head.tid = user, description, extension, tid or b""
+    return head
 
 
 class Storage(Resolving, Protocol):
@@ -83,6 +86,7 @@ class Begun:
 
     blobs: PendingBlobs | None = None
     _bytes = 0
+    _has_body = False  # `message` may have the records of an earlier one
     _in_parts = False  # the latest `body` comes in parts if it is large
     _asked = False  # a vote was sent, and the leader may hold it
 
@@ -165,7 +169,9 @@ class Begun:
             for oid, blob in self.blobs.upload().items():
                 if (record := self.records[oid]).blob is not blob:
                     self.records[oid] = record._replace(blob=blob)
-        del self.message.records[:], self.message.checks[:]
+        if self._has_body:
+            del self.message.records[:], self.message.checks[:]
+        self._has_body = True
         checks: dict[bytes, bytes] = {}
         if self._checks:
             checks = {oid: serial for oid, serial in self._checks.items() if oid not in self.records}

@@ -92,7 +92,7 @@ class Reservations:
 
     def release(self, work: Claim) -> list[bytes]:
         """Gives back what it holds; returns the oids that others may wait for."""
-        if not self._changing.acquire(timeout=INTERRUPTED_SECONDS):
+        if not self._changing.acquire(True, INTERRUPTED_SECONDS):
             return self._release(work)
         try:
             return self._release(work)

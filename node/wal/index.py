@@ -132,7 +132,7 @@ class EntryIndex:
             # The first one may begin within a page: what is in front is never asked for.
             empty = bytes(_ROW * _NUMBER_BYTES * (index & _PAGE_MASK))
             page = self._pages[index >> _PAGE_BITS] = array("Q", empty)
-        page.extend((place.sequence << _OFFSET_BITS | place.offset, place.length, term))
+        page.fromlist([place.sequence << _OFFSET_BITS | place.offset, place.length, term])
         self._last = index
 
     def _cut(self, index: int) -> None:
