@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Container, Iterable
-from itertools import islice, takewhile
+from collections.abc import Container, Iterable, Iterator
+from itertools import filterfalse, islice, takewhile
+from operator import itemgetter
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.references import REFERENCE
@@ -38,6 +39,8 @@ _TRY_EVERY, _TRY = 32, 4
 _READ = 6
 #: A record's next references are looked for in so many bytes. So many of them may be passed over.
 _NEAR, _PASSED = 4096, 8
+#: Bytes that have room for fewer than _PASSED references.
+_CLOSE = 80
 #: An object that is loaded out of order is looked for in a record of at most _SHORT bytes: the first _JUMPS times,
 #: then each _JUMPS-th time, as a search takes long, and an application that jumps about goes on to jump.
 _SHORT, _JUMPS = 64 << 10, 16
@@ -67,9 +70,9 @@ class _Read:
 
     __slots__ = ("_next", "at", "data", "followed", "missed")
 
-    def __init__(self, data: bytes, at: int = 0) -> None:
+    def __init__(self, data: bytes) -> None:
         self.data = data
-        self.at = at
+        self.at = 0
         self.followed = False
         self.missed = 0
         self._next: dict[bytes, int] | None = None
@@ -77,8 +80,12 @@ class _Read:
     def follow(self, oid: bytes) -> bool:
         """Goes behind the reference to `oid`, if that is one of the next."""
         if self._next is None:
+            close = self.data.find(b"\x08" + oid, self.at, self.at + _CLOSE)
+            if close >= 0:  # as mostly: the others need not be found
+                self.at, self.missed = close + 9, 0
+                return True
             first = REFERENCE.search(self.data, self.at, self.at + _NEAR)
-            if first is not None and first[1] == oid:  # as mostly: the others need not be found
+            if first is not None and first[1] == oid:
                 self.at, self.missed = first.end(), 0
                 return True
             self._next = {}
@@ -90,14 +97,6 @@ class _Read:
         self.at, self.missed, self._next = at, 0, None
         return True
 
-    def next_unseen(self, seen: set[bytes]) -> bytes | None:
-        """Goes behind the next reference to an object that is not among `seen`. None: there is none."""
-        for match in REFERENCE.finditer(self.data, self.at):
-            if match[1] not in seen:
-                self.at = match.end()
-                return match[1]
-        return None
-
     def jump(self, oid: bytes) -> None:
         """Goes behind the reference to `oid` wherever that is: what follows may come next."""
         self.missed += 1
@@ -106,6 +105,11 @@ class _Read:
         at = self.data.find(oid)
         if at >= 0:
             self.at, self._next = at + len(oid), None
+
+
+def _unseen(data: bytes, at: int, seen: set[bytes]) -> Iterator[bytes]:
+    """What a record refers to behind `at`, but for objects that are among `seen` when their turn comes."""
+    return filterfalse(seen.__contains__, map(itemgetter(1), REFERENCE.finditer(data, at)))
 
 
 class _Trip:
@@ -134,7 +138,7 @@ class _Trip:
 
 
 class _Walk:
-    """One way through the objects. `agenda`: records whose references come next, and objects that were asked for,
+    """One way through the objects. `agenda`: records' references that come next, and objects that were asked for,
     to be gone into once they are here. `into`: the classes that it has gone into. `again`: what the latest trip
     did not come to. `seen`: objects that it need not look at again, also all that came and refer to none."""
 
@@ -143,10 +147,10 @@ class _Walk:
     def __init__(self, before: bytes, window: int, read: _Read) -> None:
         self.before = before
         self.window = window
-        self.agenda: deque[_Read | bytes] = deque([_Read(read.data, read.at)])
+        self.seen: set[bytes] = set()
+        self.agenda: deque[Iterator[bytes] | bytes] = deque([_unseen(read.data, read.at, self.seen)])
         self.into = {_class_of(read.data)}
         self.again: set[bytes] = set()
-        self.seen: set[bytes] = set()
         self.latest: _Trip | None = None
 
 
@@ -237,13 +241,13 @@ class ReadAhead:
     def _follow(self, oid: bytes) -> _Read | None:
         """The record in which `oid` was to be expected next, if there is one."""
         reads = self._thread.read
-        for place, read in enumerate(reads):
+        for read in reads:
             if read.follow(oid):
                 if not read.followed:
                     read.followed = True
                     self._gone_into.add(_class_of(read.data))
-                if place:
-                    del reads[place]
+                if read is not reads[0]:
+                    reads.remove(read)
                     reads.appendleft(read)
                 return read
         if reads:
@@ -277,7 +281,7 @@ class ReadAhead:
             if isinstance(item, bytes):
                 agenda.popleft()
                 oid = item
-            elif (unseen := item.next_unseen(seen)) is not None:
+            elif (unseen := next(item, None)) is not None:
                 seen.add(oid := unseen)
             else:
                 agenda.popleft()
@@ -285,7 +289,7 @@ class ReadAhead:
             data = self._cache.peek(oid, walk.before)
             if data is not None:
                 if REFERENCE.search(data) and (its_class := _class_of(data)) in self._gone_into:
-                    agenda.appendleft(_Read(data))
+                    agenda.appendleft(_unseen(data, 0, seen))
                     if len(walk.into) < _CLASSES:
                         walk.into.add(its_class)
             elif item is not oid or oid in walk.again:
