@@ -108,10 +108,10 @@ class EmbeddedCluster(Cluster):
         loads = self._replicas.loads()
         return super().read_point(timeout) if loads is None else loads.newest()
 
-    def newest(self) -> bytes:
-        """See `Cluster.newest`."""
+    def read_point_here(self) -> bytes:
+        """See `Cluster.read_point_here`."""
         loads = self._replicas.loads()
-        return super().newest() if loads is None else loads.newest()
+        return super().read_point_here() if loads is None else loads.newest()
 
     def put_file(self, path: Path, blob: pb.Blob) -> bool:
         """See `Cluster.put_file`."""

@@ -97,7 +97,8 @@ class ClientStorage(
     - `commit_timeout`: seconds in which the outcome of a commit is asked for before CommitOutcomeUnknown.
     - `consistency`: with "snapshot", a transaction sees what this client has received. With "latest" it asks the
       cluster at its begin, and sees every commit that was acknowledged before; while no leader answers it begins
-      with what is known, after half a second at most. With "linearizable" it waits for a leader.
+      with what is known, after half a second at most. With "linearizable" it waits for a leader, and in
+      an embedded database with "latest", too.
     - `pack_gc`: whether pack() removes objects without references if its caller does not say. None: unless other
       databases may refer to them.
     - `cache_size`: bytes of memory for records, for all connections together.
@@ -203,7 +204,8 @@ class ClientStorage(
         self.delivery_timeout = DELIVERY_SECONDS
         self._read_only = read_only
         self._read_only_because: tuple[str, ...] = ()
-        self._consistency = consistency
+        # A directory has no other copy to go on with, and a file's users expect no stale read.
+        self._consistency = "linearizable" if kind is not Cluster and consistency == "latest" else consistency
         self._wrapper: Any = None
         self._is_checked = False  # whether `refuse_same_cluster` has found this storage's database
         self._lock = threading.RLock()  # not used here: a DemoStorage takes that of the storage below it

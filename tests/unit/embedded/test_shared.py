@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.client import CommitOutcomeUnknown, DirectoryInUse, EmbeddedError
+from raftstorage.client import ClientDisconnected, CommitOutcomeUnknown, DirectoryInUse, EmbeddedError
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import embedded_cluster
 from raftstorage.node.directory.holder import holder, shown
@@ -77,6 +77,21 @@ def test_a_process_that_does_not_answer_is_named(place: str, monkeypatch: Any) -
         os.waitpid(other.process.pid, os.WUNTRACED)  # its threads may go on for a moment, and answer
         with pytest.raises(DirectoryInUse, match=rf"{other.process.pid} \(.*python.*\).*, which does not answer"):
             open_database(place)
+
+
+def test_no_transaction_begins_with_what_is_known_while_the_one_that_serves_is_away(place: str) -> None:
+    """Another process may have committed since, as in the meantime after a kill."""
+    with sharing(place) as other:
+        assert other.ask("count n") == "1"
+        with open_database(place, wait_timeout=1) as db:
+            assert db.run(lambda connection: connection.root["n"].n) == 1
+            other.process.send_signal(signal.SIGSTOP)
+            os.waitpid(other.process.pid, os.WUNTRACED)
+            with pytest.raises(ClientDisconnected), db.transaction():
+                pytest.fail("it has begun")
+            other.process.send_signal(signal.SIGCONT)
+            assert other.ask("count n") == "2"
+            assert db.run(lambda connection: connection.root["n"].n) == 2
 
 
 def test_where_there_can_be_no_socket_the_second_process_hears_how_to_share(place: str, monkeypatch: Any) -> None:
