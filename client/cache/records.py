@@ -173,6 +173,11 @@ class RecordCache:
                     self._forgotten = max(self._forgotten, changed.popitem(last=False)[1])
             self._known = max(self._known, tid)
 
+    def unchanged_since(self, oid: bytes, as_of: bytes) -> bytes:
+        """A tid after which the object has not changed up to `as_of`: the earliest that is known of."""
+        with self._lock:
+            return as_of if as_of > self._known else min(as_of, max(self._forgotten, self._changed.get(oid, Z64)))
+
     # ---- lookups ---------------------------------------------------------------------------------------
 
     def load_before(self, oid: bytes, before: bytes) -> Revision | None:

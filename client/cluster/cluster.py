@@ -395,11 +395,13 @@ class Cluster:
         """As `load_here`: the data and serials of most of these objects."""
         return {}
 
-    def load(self, oid: bytes, before: bytes, at_least: bytes) -> pb.Record:
-        """An object's newest revision before `before`, from any replica that has applied `at_least`.
-        RequestRefused."""
+    def load(
+        self, oid: bytes, before: bytes, at_least: bytes, unchanged_since: policy.UnchangedSince | None = None
+    ) -> pb.Record:
+        """An object's newest revision before `before`, from any replica that has applied `at_least`, or what
+        `unchanged_since` says. RequestRefused."""
         asked = pb.LoadBefore(oid=oid, before=before, at_least=at_least, in_pieces=True)
-        flow = policy.read(self.context, Call("load_before", asked), at_least, self.wait_timeout)
+        flow = policy.load(self.context, asked, self.wait_timeout, unchanged_since)
         record = self._run("load_before", flow)[0].record
         if record.next_piece:
             self._load_rest(oid, record, self.wait_timeout)
@@ -437,6 +439,10 @@ class Cluster:
         parts.clear()
         record.data = whole
         record.next_piece = 0
+
+    def is_applied(self, tid: bytes) -> bool:
+        """Whether a replica in reach is known to have applied that transaction."""
+        return any(replica.applied >= tid and not replica.suspect for replica in self._replicas.table.connected())
 
     def read_soon(self, call: Call, at_least: bytes, arrived: Callable[[pb.Event | None], object]) -> None:
         """As `read`, but does not wait: `arrived` gets the answer on the loop, or None if there is none."""

@@ -131,6 +131,8 @@ class Signal(enum.Enum):
 
 Happened = Answer | Broken | Signal
 Flow = Generator[Step, Happened, pb.Event]
+#: `RecordCache.unchanged_since`.
+UnchangedSince = Callable[[bytes, bytes], bytes]
 
 
 @dataclass(slots=True)
@@ -335,9 +337,33 @@ class Backoff:
         self._pause = 0.02
 
 
-def read(context: Context, call: Call, at_least: bytes, seconds: float, *, leader_first: bool = False) -> Flow:
+def load(
+    context: Context, asked: pb.LoadBefore, seconds: float, unchanged_since: UnchangedSince | None = None
+) -> Flow:
+    """A `read` of one object. A replica that lags is asked for no more than the object's latest change: without a
+    majority it may never hear that the newest transactions are committed."""
+
+    def lagging() -> Call:
+        less = pb.LoadBefore()
+        less.CopyFrom(asked)
+        if unchanged_since is not None:
+            less.at_least = unchanged_since(asked.oid, asked.at_least)
+        return Call("load_before", less)
+
+    return read(context, Call("load_before", asked), asked.at_least, seconds, lagging=lagging)
+
+
+def read(
+    context: Context,
+    call: Call,
+    at_least: bytes,
+    seconds: float,
+    *,
+    leader_first: bool = False,
+    lagging: Callable[[], Call] | None = None,
+) -> Flow:
     """A call to any replica that has applied `at_least`; the first answer counts. `leader_first`: prefers the
-    leader.
+    leader. `lagging`: makes the call for a replica that is not known to have applied it.
 
     If a replica refuses, is lost or is slow, the next one is asked; a slow one's answer still counts. While a
     large answer is arriving no other replica is asked: a slow network would carry it twice. After a round over all
@@ -361,7 +387,7 @@ def read(context: Context, call: Call, at_least: bytes, seconds: float, *, leade
         if left <= 0:
             if last is not None and resting and not waiting:
                 raise refused(last, call.kind, table)
-            raise unanswered(call.kind, table)
+            raise unanswered(call.kind, table, at_least)
         target = None
         if hedge and in_a_row and not asked:
             target = table.reader_in_a_row(at_least)
@@ -373,7 +399,8 @@ def read(context: Context, call: Call, at_least: bytes, seconds: float, *, leade
             first = False
             asked.add(target.address)
             waiting.add(target.address)
-            happened = yield Step(Send(target.address, call), min(left, table.hedge_delay(target, size)))
+            sent = call if lagging is None or target.applied >= at_least else lagging()
+            happened = yield Step(Send(target.address, sent), min(left, table.hedge_delay(target, size)))
             came = 0
             while happened is Signal.WOKE and target.arriving() not in (0, came) and clock() < deadline:
                 came = target.arriving()

@@ -71,9 +71,11 @@ def waited(event: pb.Event) -> pb.Event | None:
     return event
 
 
-def unanswered(kind: str, table: ReplicaTable) -> ClientDisconnected:
-    """The error of a call to any replica that had no answer by its deadline."""
-    return ClientDisconnected(f"no replica answered {kind} in time{_out_of_reach(table)}")
+def unanswered(kind: str, table: ReplicaTable, at_least: bytes = b"") -> ClientDisconnected:
+    """The error of a call to any replica with `at_least` that had no answer by its deadline."""
+    behind = [each.address for each in table.connected() if each.applied < at_least and not each.suspect]
+    lagging = "".join(f"; {address} has not applied transaction {at_least.hex()} yet" for address in behind)
+    return ClientDisconnected(f"no replica answered {kind} in time{lagging}{_out_of_reach(table)}")
 
 
 def unreached(table: ReplicaTable) -> str:

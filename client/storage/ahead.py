@@ -196,7 +196,9 @@ class ReadAhead:
         """An object is not in the cache. True: it was on its way, and may be there now."""
         trip = self.expected.get(oid)
         if trip is not None and not trip.arrived.is_set():
-            trip.arrived.wait(_PATIENCE)
+            if not trip.arrived.wait(_PATIENCE):
+                with self._lock:
+                    self._forget(trip)  # or each of its objects would be waited for as long
             return True
         if self.most:
             with self._lock:
@@ -262,6 +264,8 @@ class ReadAhead:
         return 0 if self._not_begun % _TRY_EVERY else min(_TRY, self.most)
 
     def _go_on(self, walk: _Walk) -> None:
+        if not self._cluster.is_applied(preceding(walk.before)):  # as without a majority: see `policy.load`
+            return
         most = int(min(_TRIP_BYTES, self._cache.max_bytes / _PART) / self._record_bytes)
         most = min(walk.window, most)
         oids = self._next(walk, most)
@@ -312,7 +316,7 @@ class ReadAhead:
 
     def bring(self, oids: Iterable[bytes], before: bytes) -> None:
         """Asks for the newest revisions before `before`, if the cache can keep them; `oids`: 1,000 at most."""
-        if self._cache.max_bytes < self._record_bytes * _PART:
+        if self._cache.max_bytes < self._record_bytes * _PART or not self._cluster.is_applied(preceding(before)):
             return
         with self._lock:
             self._settle()

@@ -87,7 +87,7 @@ class Loading:
         last = self.cluster.feed.last
         as_of = last if before == Z64 else _preceding(before)
         try:
-            return self.cluster.load(oid, before, as_of), as_of
+            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since), as_of
         except RequestRefused as refused:
             if refused.reason == pb.PACKED:
                 raise
@@ -99,7 +99,7 @@ class Loading:
             raise in_zodb(error) from error
         # Perhaps the object was created later: a replica that has applied `last` knows.
         with as_zodb(oid, but={pb.PACKED}):
-            return self.cluster.load(oid, before, last), last
+            return self.cluster.load(oid, before, last, self.cache.unchanged_since), last
 
     def _until(self, tid: bytes) -> tuple[bytes, bool]:
         """`tid`, or the tid after lastTransaction() if that is less; and whether it is."""

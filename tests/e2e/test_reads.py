@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+import pytest
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientDisconnected
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import after
 from ZODB.utils import maxtid, p64, z64
 
 if TYPE_CHECKING:
@@ -86,6 +89,32 @@ def test_a_connection_reads_its_snapshot_from_the_last_replica(
     manager.begin()
     assert [root[n]["value"] for n in range(60)] == [f"new {n}" for n in range(60)]
     db.close()
+
+
+def test_the_last_replica_serves_what_the_commits_that_it_has_missed_did_not_change(
+    cluster: LocalCluster,
+    open_storage: Callable[..., Any],
+    commit: Callable[..., bytes],
+    wait_for: Callable[..., Any],
+) -> None:
+    writer = open_storage(cluster.addresses)
+    changed, *others = oids = [writer.new_oid() for _ in range(5)]
+    old = commit(writer, dict.fromkeys(oids, (z64, b"old")))
+    wait_for(lambda: all(cluster.status(i).last_tid == old for i in range(3)), "every replica to apply the commit")
+    reader = open_storage(cluster.addresses, wait_timeout=2)
+    survivor = (cluster.leader(timeout=30) + 1) % 3
+    cluster.stop(survivor)
+    new = commit(writer, {changed: (old, b"new")})
+    wait_for(lambda: reader.lastTransaction() == new, "the reader to hear of the commit")
+    for i in {0, 1, 2} - {survivor}:
+        cluster.kill(i)
+    cluster.start(survivor)
+    wait_for(lambda: cluster.address(survivor) not in reader.cluster.unreached(), "the reader to reach the node")
+
+    assert [reader.load(oid) for oid in others] == [(b"old", old)] * 4
+    assert reader.loadBefore(changed, after(old))[:2] == (b"old", old)
+    with pytest.raises(ClientDisconnected, match=f"has not applied transaction {new.hex()}"):
+        reader.load(changed)
 
 
 def test_every_replica_serves_a_sessions_own_writes(

@@ -257,9 +257,10 @@ class SimClient:
                 more = pb.LoadMany(oids=self._ahead.sample(list(self._known), 3), before=before, at_least=snapshot)
                 along = policy.read(self.context, Call("load_many", more), snapshot, READ_SECONDS)
                 self.replicas.launch(along, Along(self, snapshot))
-        call = Call("load_before", pb.LoadBefore(oid=oid, before=before, at_least=snapshot))
+        asked = pb.LoadBefore(oid=oid, before=before, at_least=snapshot)
+        flow = policy.load(self.context, asked, READ_SECONDS, self.cache.unchanged_since)
         try:
-            event, _ = await self.flow(policy.read(self.context, call, snapshot, READ_SECONDS), reading=True)
+            event, _ = await self.flow(flow, reading=True)
         except Refused as refused:
             if refused.failure.reason == pb.NO_SUCH_OBJECT:
                 return None

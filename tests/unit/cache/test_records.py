@@ -22,6 +22,22 @@ def entries(cache: RecordCache) -> list[Any]:
     return [entry for held in cache._entries.values() for entry in _from(held)]
 
 
+def test_an_object_is_unchanged_since_its_latest_change_or_what_is_forgotten() -> None:
+    cache = RecordCache(remembered=2)
+    cache.start(t(10))
+    cache.invalidate(t(11), [A])
+    cache.invalidate(t(12), [t(3)])
+    assert [cache.unchanged_since(oid, t(12)) for oid in (A, B)] == [t(11), t(10)]
+    assert cache.unchanged_since(t(3), t(11)) == t(11), "earlier changes than the latest are not known"
+    assert cache.unchanged_since(B, t(13)) == t(13), "nor later ones than were told"
+    cache.invalidate(t(13), [t(4)])
+    assert cache.unchanged_since(A, t(13)) == cache.unchanged_since(B, t(13)) == t(11)
+    cache.missed()
+    assert cache.unchanged_since(B, t(13)) == t(13)
+    cache.invalidate(t(20), [A])
+    assert cache.unchanged_since(B, t(20)) == t(20)
+
+
 def test_a_current_revision_ends_when_a_change_is_told() -> None:
     cache = RecordCache()
     cache.start(t(10))
