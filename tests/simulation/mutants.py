@@ -314,6 +314,7 @@ MUTANTS: list[Mutant] = [
     clients.gives_up_and_says_no,
     clients.retries_under_another_name,
     clients.reads_anywhere,
+    clients.asks_a_lagging_replica_for_too_little,
     clients.believes_every_stream,
     clients.caches_what_a_change_has_overtaken,
     clients.moves_on_before_the_cache_is_told,

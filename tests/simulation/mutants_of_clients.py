@@ -61,9 +61,15 @@ def reads_anywhere() -> AbstractContextManager[object]:
         if call.kind == "load_before":
             message = pb.LoadBefore(oid=call.message.oid, before=call.message.before)
             call = policy.Call(call.kind, message)
+            more.pop("lagging", None)
         return original(context, call, at_least, seconds, **more)
 
     return mock.patch.object(policy, "read", read)
+
+
+def asks_a_lagging_replica_for_too_little() -> AbstractContextManager[object]:
+    """The object's latest change is overlooked."""
+    return mock.patch.object(RecordCache, "unchanged_since", lambda self, oid, as_of: min(as_of, self._forgotten))
 
 
 def believes_every_stream() -> AbstractContextManager[object]:
