@@ -70,6 +70,8 @@ def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     tables.set_checksum_type(rocksdict.ChecksumType.xxh3())
     # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order.
     tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, _BLOCK_BYTES))
+    # A load searches backwards, and a step back reads on from the latest whole key.
+    tables.set_block_restart_interval(4)
     # For lookups of transaction ids, nearly all of which are new, and of objects, which are in few tables.
     tables.set_bloom_filter(10, False)
     # Else indexes and filters take memory as the database grows. In parts: one lookup needs little of them.
