@@ -61,6 +61,8 @@ LIMITS = SessionLimits(max_record_bytes=RECORD_BYTES, max_transaction_bytes=TRAN
 APPLY_BYTES = 64 << 10
 #: Of the log's newest entries in memory: no follower asks for them, only what is to be applied in the next turns.
 LOG_CACHE_BYTES = 4 * MIB
+#: Of the database's tables in memory, at most: a node's, and the client's for records, which it does not use here.
+CACHE_BYTES = 128 * MIB
 #: There are no members to be away: the log is kept for a second one that may come, and no longer.
 KEEP_BYTES, KEEP_SECONDS = 16 * MIB, 3600.0
 #: Of the log's first segment, and of the file that is for a start on a full disk: many a database stays small.
@@ -259,6 +261,7 @@ class EmbeddedNode:
                     directory,
                     identity,
                     lambda: self.failure is None,
+                    cache_bytes=CACHE_BYTES,
                     log_cache_bytes=LOG_CACHE_BYTES,
                     least_segment=LEAST_SEGMENT_BYTES,
                     most_segment=MOST_SEGMENT_BYTES,
@@ -402,7 +405,7 @@ class _Place:
         """Starts the process that is to serve. False: there can be none."""
         waits = await in_thread(partial(start_waiting, self.path, node.limits))
         if not waits:
-            log.warning("%s stays with this process, as no other one can be started", self.path)
+            log.warning("%s stays with this process for now: one to serve it has not started", self.path)
         return waits
 
     def _failed(self, node: EmbeddedNode, error: BaseException) -> None:
