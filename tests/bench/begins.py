@@ -34,6 +34,7 @@ def write(db: Database) -> None:
 
 
 def took(work: Callable[[Database], None], threads: int, seconds: float, db: Database) -> float:
+    db.storage.hear_all()  # of the commit that another one has made last
     return 1e6 * threads / rate(lambda _: work(db), seconds, threads)
 
 
