@@ -36,7 +36,7 @@ from raftstorage.proto.net.calls import Way
 from raftstorage.proto.net.channels import SESSION_KEY, command_channel
 from raftstorage.proto.net.tls import TLS_VARIABLE, client_access
 from raftstorage.proto.net.tokens import new_token
-from raftstorage.proto.storage_pb2 import Abort, Commit, Request, Transaction, Vote
+from raftstorage.proto.storage_pb2 import Abort, Request, Transaction, Vote
 from typer.testing import CliRunner
 from ZODB.POSException import ReadOnlyError, StorageError
 
@@ -239,7 +239,7 @@ def test_lines_are_of_who_has_the_session(place: Place) -> None:
     cluster.post(vote.replica.address, Call("abort", Abort(transaction_id=b"1" * 16))).wait(SECONDS)
     assert line.ask(Request(id=1, vote=late), SECONDS).failure.message == "the transaction was aborted"
     with pytest.raises(OSError, match="ended the stream"):
-        line.ask(Request(id=1, commit=Commit()), SECONDS)
+        line.ask(Request(id=1, abort=Abort(transaction_id=b"1" * 16)), SECONDS)
     line.close()
     db.close()
     for line in opened:
