@@ -111,6 +111,8 @@ def test_the_last_replica_serves_what_the_commits_that_it_has_missed_did_not_cha
     cluster.start(survivor)
     wait_for(lambda: cluster.address(survivor) not in reader.cluster.unreached(), "the reader to reach the node")
 
+    reader.prefetch(others, after(new))
+    assert not reader._ahead.expected, "loads would wait for a trip that no node can answer"
     assert [reader.load(oid) for oid in others] == [(b"old", old)] * 4
     assert reader.loadBefore(changed, after(old))[:2] == (b"old", old)
     with pytest.raises(ClientDisconnected, match=f"has not applied transaction {new.hex()}"):
