@@ -122,7 +122,7 @@ class _Caches(Collector):
         with self._lock:
             sums: dict[tuple[str, str], int] = {}
             for owner, (storage, figures) in self._watched.items():
-                owner.count_committed()
+                owner.count_rest()
                 now = figures()
                 standing = owner.standing()
                 for name in self._gauges:
@@ -159,8 +159,8 @@ class Metrics:
         self.failovers = families.failovers.labels(storage)
         self.disconnects = families.disconnects.labels(storage)
         self.leader = families.leader.labels(storage)
-        #: How many seconds each commit in this process has taken, since `tell` was called.
-        self.committed: list[float] = []
+        #: By call, how many seconds an embedded database has taken for each since `tell` was called.
+        self.uncounted: dict[str, list[float]] = {"vote": [], "finish": [], "commit": []}
         #: Any thread asks.
         self.standing: Callable[[], Standing] = lambda: Standing(0, False)
         #: The histogram for a kind of call.
@@ -171,12 +171,14 @@ class Metrics:
             pb.STORAGE_FULL: families.refusals.labels(storage, "storage_full"),
         }
 
-    def count_committed(self) -> None:
-        """Counts the commits in `committed`. Others may come meanwhile."""
-        if seconds := self.committed[:]:
-            del self.committed[: len(seconds)]
-            self.seconds("finish").observe_all(seconds)
-            self.commits.inc(len(seconds))
+    def count_rest(self) -> None:
+        """Counts the calls in `uncounted`. Others may come meanwhile."""
+        for call, uncounted in self.uncounted.items():
+            if seconds := uncounted[:]:
+                del uncounted[: len(seconds)]
+                self.seconds(call).observe_all(seconds)
+                if call != "vote":
+                    self.commits.inc(len(seconds))
 
     def watch_cache(self, figures: Callable[[], Figures] | None) -> None:
         """Copies this storage's cache counts to the metrics from now on; None: no longer."""

@@ -489,11 +489,15 @@ class Cluster:
         `era`: the feed's when the transaction began."""
         seconds = self.wait_timeout if timeout is None else timeout
         event, address = self._run(call.kind, policy.lead(self.context, call, seconds), era)
-        if event.vote.conflicts:  # the transaction may run again, and has to see the other's change
-            newest = max(conflict.serial for conflict in event.vote.conflicts)
-            if newest > self.feed.newest:
-                self.feed.wait_for(newest, DELIVERY_SECONDS)
+        if event.vote.conflicts:
+            self._wait_for_winners(event.vote)
         return event, address
+
+    def _wait_for_winners(self, refused: pb.VoteReply) -> None:
+        """A transaction with conflicts may run again, and has to see the others' changes."""
+        newest = max(conflict.serial for conflict in refused.conflicts)
+        if newest > self.feed.newest:
+            self.feed.wait_for(newest, DELIVERY_SECONDS)
 
     def commit(
         self, transaction_id: bytes, body: Body, *, voted_at: str = "", era: int | None = None, trace: str = ""
@@ -513,14 +517,19 @@ class Cluster:
             if era is None or era == self.feed.accepted_era:
                 raise
             return self.outcome(unknown)
-        committed, leader = event.committed, self._replicas.table.replicas.get(address)
-        if committed.previous and self.votes_by_trip:  # a node in this process tells all its storages at once
-            self.feed.committed(committed.tid, committed.previous, now)
-        if leader is not None:
-            leader.applied = max(leader.applied, committed.tid)
         self.metrics.commits.inc()
+        return self._note(event.committed, address, now)
+
+    def _note(self, committed: pb.Committed, address: str, era: int) -> bytes:
+        """Takes note of a commit that was sent to `address` in that era of the feed. Returns its tid."""
+        tid = committed.tid
+        if self.votes_by_trip:  # a node in this process has told all its storages already
+            if committed.previous:
+                self.feed.committed(tid, committed.previous, era)
+            if (leader := self._replicas.table.replicas.get(address)) is not None and leader.applied < tid:
+                leader.applied = tid
         self.wanted += committed.wanted
-        return committed.tid
+        return tid
 
     def outcome(self, unknown: CommitOutcomeUnknown) -> bytes:
         """Asks again for a commit: its tid. RequestRefused, NotTakenOver: it is not committed. Else

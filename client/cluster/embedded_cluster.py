@@ -10,13 +10,14 @@ from pathlib import Path
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.system.lending import LendingLoop
 
-from ..flows.bodies import Body
-from ..flows.cluster_errors import ClientDisconnected, ClusterError
-from ..flows.policy import Send
+from ..flows.bodies import NO_PARTS, Body
+from ..flows.cluster_errors import ClientDisconnected, ClusterError, RequestRefused
+from ..flows.policy import ALONE_SECONDS, UNSURE, Call, Send
 from ..flows.refusals import once_sent
 from .cluster import Cluster
 from .embedded import Embedded
 from .embedded_replica import LocalReplicas, Revision, Serials
+from .lines import SMALL_BYTES
 from .loop import Waiter, run_in_loop
 
 #: For the process that has the directory to answer one that opens it. It may compute, or be stopped.
@@ -27,8 +28,8 @@ class EmbeddedCluster(Cluster):
     """A `Cluster` for "embedded:DIR".
 
     Most objects are loaded, and most transactions voted on, in the thread that asks for it. A finish goes to the
-    node's loop, and is answered when it is on the disk and applied. While another process has the directory, all
-    is as with any cluster.
+    node's loop, and is answered when it is on the disk and applied. While another process has the directory, votes
+    and commits are first tried on a line without a flow: there is only one node to ask.
     """
 
     links_files = True
@@ -58,27 +59,67 @@ class EmbeddedCluster(Cluster):
         is_taken = era == self.feed.accepted_era and self._replicas.vote(transaction_id, body, written, checked)
         return self._embedded.address if is_taken else ""
 
+    def lead(self, call: Call, timeout: float | None = None, *, era: int | None = None) -> tuple[pb.Event, str]:
+        """See `Cluster.lead`. A vote that is not simply answered goes as in any cluster."""
+        left = self.wait_timeout if timeout is None else timeout
+        is_small = call.kind == "vote" and call.size <= SMALL_BYTES and call.parts is NO_PARTS
+        if is_small and not self.reads_here and era in (None, self.feed.accepted_era):
+            begun = time.perf_counter()
+            try:
+                event = self._lines.lead("vote", pb.Request(id=1, vote=call.message), min(left / 2, ALONE_SECONDS))
+            except OSError:
+                event = None
+            if event is not None and event.HasField("vote"):
+                self._answered("vote", begun)
+                if event.vote.conflicts:
+                    self._wait_for_winners(event.vote)
+                return event, self._embedded.address
+            left = max(left / 2, left - (time.perf_counter() - begun))
+        return super().lead(call, left, era=era)
+
     def commit(
         self, transaction_id: bytes, body: Body, *, voted_at: str = "", era: int | None = None, trace: str = ""
     ) -> bytes:
-        """See `Cluster.commit`. All that is not simply committed goes as in any cluster."""
-        if voted_at and self.reads_here and not trace and era in (None, self.feed.accepted_era):
-            begun = time.perf_counter()
+        """See `Cluster.commit`. All that is not simply committed, or in conflict, goes as in any cluster."""
+        now, may_be_done = self.feed.accepted_era, False
+        if not trace and era in (None, now):
+            begun, call = time.perf_counter(), "finish" if voted_at else "commit"
             try:
-                event = self._finish(transaction_id)
-            except OSError:  # it may have been committed, which is for the cluster's usual way to find out
-                try:
-                    return super().commit(transaction_id, body, voted_at=voted_at, era=era)
-                except ClusterError as error:
-                    raise once_sent(error, transaction_id, body, era) from error
-            else:
-                if event is not None and event.HasField("committed"):
-                    committed, now = event.committed, time.perf_counter()
-                    self.metrics.committed.append(now - begun)
-                    self._tell_now_and_then(now)
-                    self.wanted += committed.wanted
-                    return committed.tid
-        return super().commit(transaction_id, body, voted_at=voted_at, era=era, trace=trace)
+                event = self._commit_at_once(call, transaction_id, body)
+            except OSError:
+                event, may_be_done = None, True
+            if event is not None:
+                if event.HasField("committed"):
+                    self._answered(call, begun)
+                    return self._note(event.committed, self._embedded.address, now)
+                if event.failure.reason in (pb.CONFLICT, pb.READ_CONFLICT):
+                    raise RequestRefused(event.failure)
+                may_be_done = event.failure.reason in UNSURE
+        try:
+            return super().commit(transaction_id, body, voted_at=voted_at, era=era, trace=trace)
+        except ClusterError as error:
+            if may_be_done:
+                raise once_sent(error, transaction_id, body, era) from error
+            raise
+
+    def _commit_at_once(self, call: str, identity: bytes, body: Body) -> pb.Event | None:
+        """A "finish" or a "commit" in this thread. None: nothing was done. OSError: there is no answer."""
+        if self.reads_here:
+            return self._finish(identity) if call == "finish" else None
+        if not isinstance(body, bytes) or len(body) > SMALL_BYTES:
+            return None
+        request = pb.Request()
+        asked = getattr(request, call)  # to fill it in place takes half of the time
+        request.id, asked.transaction_id, asked.known = 1, identity, self.feed.newest
+        if call == "commit":
+            asked.transaction = body
+        return self._lines.lead(call, request, min(self.commit_timeout / 2, ALONE_SECONDS))
+
+    def _answered(self, call: str, begun: float) -> None:
+        """As `_took`, of a vote or a commit that went the short way. Many at once take a tenth of the time."""
+        now = time.perf_counter()
+        self.metrics.uncounted[call].append(now - begun)
+        self._tell_now_and_then(now)
 
     def _ask(self, send: Send, patience: float) -> pb.Event | None:
         """See `Cluster._ask`."""

@@ -44,6 +44,8 @@ class Feed:
         self.last = Z64
         #: How often the nodes were set back to a copy: as accepted, and as delivered.
         self.accepted_era = self.era = 0
+        #: How often a node has said that it holds changes back until it is asked.
+        self.gatherings = 0
         self.sink: Sink | None = None
         #: Called for every change before the sink, and for this client's own transactions, which the sink does not
         #: get.

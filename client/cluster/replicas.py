@@ -293,6 +293,7 @@ class Replicas:
             after_tid=self._feed.newest if self._started else b"",
             read_only=self._read_only,
             takes_pages=True,
+            takes_gathered=True,
         )
         hello.MergeFrom(self._introduction)
         return hello
@@ -431,6 +432,7 @@ class Replicas:
             leader = event.failure.leader
         if leader is not None and self._learn(leader, replica.node_id):
             self._tell_all()
+        self._feed.gatherings += event.invalidations.gathers
         for one in event.invalidations.transactions:
             oids: Sequence[bytes] = one.oids
             if one.more or connection.begun:

@@ -166,6 +166,7 @@ class ClientStorage(
         self._commit_lock = threading.Lock()
         self._without_leader = -math.inf, ""  # when the last one was looked for in vain, and why
         self._phase: Phase | None = None
+        self._heeded = 0  # of the feed's `gatherings`
         self._begun_in = threading.local()  # its `era`: the feed's when this thread's transaction began
         limits = {"max_record_bytes": max_record_bytes, "max_transaction_bytes": max_transaction_bytes}
         places = addresses if isinstance(addresses, str) else tuple(addresses)
@@ -311,7 +312,11 @@ class ClientStorage(
 
     def lastTransaction(self) -> bytes:  # noqa: N802
         try:
-            return self.cluster.feed.last_transaction()
+            feed = self.cluster.feed
+            if (gatherings := feed.gatherings) != self._heeded:
+                self._hear_latest()  # the node has held changes back while this client was idle
+                self._heeded = gatherings  # only now: until then other threads have to ask, too
+            return feed.last_transaction()
         except ClusterError as error:
             raise in_zodb(error) from error
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raftstorage.node.directory.disk_space import DiskWatcher, Room
 from raftstorage.node.directory.identity import NodeIdentity
+from raftstorage.node.embedded.gathering import Gathering
 from raftstorage.node.embedded.guests import Guests
 from raftstorage.node.embedded.interpreter import is_wanted
 from raftstorage.node.embedded.loads import Loads
@@ -20,10 +21,11 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.metrics import NodeMetrics
 from raftstorage.node.service.pieces import Sending
-from raftstorage.node.service.replies import Answer
-from raftstorage.node.service.session import ClientSession, tell_live
-from raftstorage.node.service.sessions import TELL_SECONDS, StorageService
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.replies import count_commit
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.sessions import StorageService
+from raftstorage.node.service.validation import SessionLimits, parse_transaction
+from raftstorage.node.transactions.failures import outcome_event
 from raftstorage.node.transactions.oids import Reply
 from raftstorage.node.transactions.works import Claim, Work
 from raftstorage.proto import PART_BYTES
@@ -37,6 +39,9 @@ Receive = Callable[[pb.Event], None]
 TICK_SECONDS = 0.25
 #: For storages of this process to leave when the node stops.
 LEAVE_SECONDS = 2.0
+
+_AT_ONCE = frozenset({"read_barrier", "vote", "finish", "commit"})
+_RESERVED = pb.VoteReply()
 
 
 class Interrupted(Exception):
@@ -127,8 +132,9 @@ class LocalService(StorageService):
         self._small = min(limits.max_record_bytes, limits.max_transaction_bytes, PART_BYTES)
         self.guests = Guests(self._sessions, LocalSession)
         self._names_files = False
+        self._gathering = Gathering(self._sessions)
+        self._writer: ClientSession | None = None  # of the latest vote or commit that came as a request
         self._putting: set[asyncio.Task[None]] = set()
-        self._requests = {**self._requests, "finish": self._finish_asked, "read_barrier": self._barrier_asked}
 
     def _others(self) -> int:
         return super()._others() + self.loads.count
@@ -152,6 +158,7 @@ class LocalService(StorageService):
         return greeted
 
     def _forget(self, session: ClientSession) -> None:
+        self._keep_votes()
         super()._forget(session)
         self.guests.changed()
 
@@ -165,13 +172,11 @@ class LocalService(StorageService):
 
     def leave(self, session: LocalSession) -> None:
         """Releases all of it that is not proposed."""
-        self._keep_votes()
         if session in self._sessions:
             self._forget(session)
 
     def request(self, session: LocalSession, request: pb.Request) -> None:
         """An event with its id answers it."""
-        self._keep_votes()
         with suppress(Ended), self._damage_is_fatal():
             self._handle(session, request)
 
@@ -211,23 +216,6 @@ class LocalService(StorageService):
                 self._driver.fail(error)
         return True
 
-    def _finish_asked(self, asked: pb.Finish, answer: Answer) -> None:
-        """As `finish`, for a request: mostly another process's."""
-        with suppress(Ended):  # its client finds out from the next node what was done
-            has_room = self._disk.room is not Room.NONE
-            done = self._coordinator.commit_held(asked.transaction_id, self._loop.time()) if has_room else None
-            if done is None:
-                self._transacting.finish(asked, answer)
-            else:
-                self._conclude(*done, answer)
-
-    def _barrier_asked(self, asked: pb.ReadBarrier, answer: Answer) -> None:
-        """No other node can have acknowledged a commit, and this one has applied all that it did."""
-        if self._driver.is_ready_leader:
-            answer(pb.Event(read_point=pb.ReadPoint(last_tid=self._driver.engine.last_tid)))
-        else:
-            self._barriers.ask(asked, answer)
-
     def _conclude(self, claim: Claim, outcome: Applied, reply: Reply) -> None:
         """Tells all clients of a transaction that was applied alone, and answers its own."""
         with self._cork:
@@ -244,8 +232,7 @@ class LocalService(StorageService):
             self._continuity.applied()
         others = [session for session in self._sessions if not session.hear(tid, oids)]
         if others:
-            tell_live([(tid, oids)], others, soon=True)
-            self._tell_at = self._tell_at or self._loop.time() + TELL_SECONDS  # what one has heard of on a line
+            self._gathering.tell(tid, oids, others)
         if self._reads.waiting:
             self._reads.applied()
 
@@ -298,9 +285,88 @@ class LocalService(StorageService):
     def _handle(
         self, session: ClientSession, request: pb.Request, put: Callable[[pb.Event], None] | None = None
     ) -> asyncio.Future[None] | None:
-        if self._rest.use():
-            self._measure()
+        if self._does_at_once(session, request, put):
+            return None
+        self._keep_votes()
         return super()._handle(session, request, put)
+
+    def _does_at_once(self, session: ClientSession, request: pb.Request, line: Reply | None) -> bool:
+        """The way of `vote` and `finish` for requests, while one client writes alone: several share their syncs.
+        False: the request is not answered, and goes the way of all."""
+        call, number, put = request.WhichOneof("call"), request.id, line or session.put
+        has_room = self._has_room()
+        if call not in _AT_ONCE or call not in session.allowed or not number or not self._driver.is_ready_leader:
+            return False
+        session.unasked = 0
+        self._asked += 1
+        if call == "read_barrier":  # no other node can have acknowledged a commit
+            event = pb.Event()
+            event.id, event.read_point.last_tid = number, self._engine.last_tid
+            put(event)
+            return True
+        writer, self._writer = self._writer, session
+        if writer is not session or not has_room or self.tracing is not None:
+            return False
+        asked = getattr(request, call)
+        if call != "finish" and not self._takes(session, asked):
+            return False
+        if call == "vote":
+            put(pb.Event(id=number, vote=_RESERVED))
+            return True
+        return self._commits(asked.transaction_id, number, put, on_line=line is not None)
+
+    def _takes(self, session: ClientSession, asked: pb.Vote | pb.Commit) -> bool:
+        """Votes on a new, small transaction without blobs while no other one is under way. False: nothing is
+        reserved."""
+        identity, body, coordinator, engine = (
+            asked.transaction_id,
+            asked.transaction,
+            self._coordinator,
+            self._engine,
+        )
+        if len(identity) != 16 or asked.parts or len(body) > self._small or session.restores:
+            return False
+        if self._votes or not coordinator.is_idle or self._pending.queue or self._continuity.expected:
+            return False
+        transaction = parse_transaction(body, self._limits, self._level())
+        if isinstance(transaction, pb.Failure) or transaction.tid or engine.closed_to(transaction):
+            return False
+        written = {}
+        for record in transaction.records:
+            if record.no_data or record.data_tid or record.HasField("blob"):
+                return False
+            written[record.oid] = record.base_serial
+        checked = {check.oid: check.serial for check in transaction.checks} if transaction.checks else {}
+        if checked and not (checked.keys().isdisjoint(written) and engine.fits(checked)):
+            return False
+        if not engine.fits(written) or engine.transaction_tid(identity) is not None:
+            return False
+        claim = Claim(session, identity, body, written, checked)
+        if not coordinator.reserve(claim):
+            return False
+        self._votes.append(claim)
+        if coordinator.contention.open:
+            coordinator.contention.resolved(identity)
+        return True
+
+    def _commits(self, identity: bytes, number: int, put: Reply, *, on_line: bool) -> bool:
+        """Finishes what `_takes` has voted on, and answers request `number`. False: nothing was done."""
+        votes = self._votes
+        if len(votes) != 1 or votes[0].identity != identity or not self._coordinator.is_idle:
+            return False
+        try:
+            outcome = self._coordinator.commit(votes[0])
+        except Ended:  # its client finds out from the next node what was done
+            return True
+        if outcome is None:
+            return False
+        answer = outcome_event(b"", outcome, self._engine)
+        answer.id = number
+        if on_line:  # on a session's stream the answer comes behind the change
+            put(answer)
+        self._conclude(votes.popleft(), outcome, _ignore if on_line else lambda event: put(answer))
+        count_commit(self._metrics, answer)
+        return True
 
     def _has_room(self) -> bool:
         """In any thread. The disk is not watched while the node rests."""
@@ -330,4 +396,4 @@ class LocalService(StorageService):
 
 
 def _ignore(event: pb.Event) -> None:
-    """The answer to a vote that has been given."""
+    """An answer that has been given."""

@@ -75,7 +75,7 @@ class ClientSession:
         self.allowed: Container[str] = ()
         self.greeted = False
         self.protocol = 0  # the version that is spoken with this client
-        self.takes_pages = False  # of invalidations
+        self.takes_pages = self.takes_gathered = False  # of invalidations
         #: Takes live invalidations above `after`; it has caught up with all before.
         self.live = False
         #: Its client works at another site: it hears of the leader and the standing, and of no change.

@@ -417,7 +417,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         introduce(session, hello)
         roles = session.caller.roles
         session.allowed = requests_of(["reader"] if hello.read_only else roles)
-        session.takes_pages = hello.takes_pages
+        session.takes_pages, session.takes_gathered = hello.takes_pages, hello.takes_gathered
         set_back = await self._continuity.is_broken(session, hello.after_tid)
         session.after = self._engine.last_tid if set_back or not hello.after_tid else hello.after_tid
         welcome = welcome_message(

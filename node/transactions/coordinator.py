@@ -129,6 +129,11 @@ class Coordinator:
             self._admit(work, now)
         self._retry(freed, now)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no transaction is held, waits or is on its way through the log."""
+        return not (self.held or self._waiting or self._flying or self._examined)
+
     def reserve(self, claim: Claim) -> bool:
         """Begins the first phase of a small transaction, in any thread; `Engine.fits` ends it. False: `begin` is
         to be asked. Whatever it comes to, `keep` is to be called before anything else is asked for under its id.
@@ -146,18 +151,6 @@ class Coordinator:
         if self._flights or self._runs.line or self._examined:
             return None
         return self._log.commit(_command(claim, self._next_tid()))
-
-    def commit_held(self, identity: bytes, now: float) -> tuple[Work, Applied] | None:
-        """As `commit`, in place of `finish`, of a small transaction that is the only one held: no other will be
-        finished that could share its sync."""
-        work = self.held.get(identity)
-        if work is None or len(self.held) > 1 or work.deadline <= now or work.tid or work.parts is not None:
-            return None
-        outcome = self.commit(work)
-        if outcome is None:
-            return None
-        self.held.pop(identity)
-        return work, outcome
 
     def committed(self, claim: Claim, outcome: Applied, now: float) -> pb.Event:
         """The answer to what `commit` has done, once clients were told of the changes."""

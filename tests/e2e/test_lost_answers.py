@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +20,8 @@ from raftstorage.client.flows.policy import Call, Send
 from raftstorage.client.storage.tpc import Begun
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64, u64, z64
+
+from tests.unit.embedded.sharer import sharing
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -46,6 +48,12 @@ def on_a_line(patch: pytest.MonkeyPatch, point: str, happens: Callable[[], None]
         return send_on(lines, send, patience)
 
     patch.setattr(*((Lines, "send", unsent) if point == UNSENT else (Line, "ask", lost)))
+
+
+def to_another_process(patch: pytest.MonkeyPatch, point: str, happens: Callable[[], None]) -> None:
+    on_a_line(patch, point, happens)
+    if point == UNSENT:
+        patch.setattr(Lines, "lead", lambda *_: None)
 
 
 def on_the_loop(patch: pytest.MonkeyPatch, point: str, happens: Callable[[], None]) -> None:
@@ -90,12 +98,24 @@ def to_the_embedded_node(patch: pytest.MonkeyPatch, point: str, happens: Callabl
     patch.setattr(LocalReplicas, "finish", finish)
 
 
+@pytest.fixture
+def place(tmp_path: Path, shared_cluster: LocalCluster, way: Break) -> Iterator[str]:
+    directory = f"embedded:{tmp_path}/db"
+    if way is to_another_process:
+        with sharing(
+            directory, "from raftstorage.node.embedded import handover; handover.VISIT_SECONDS = 600"
+        ) as other:
+            assert other.ask("here") == "True"
+            yield directory
+    else:
+        yield directory if way is to_the_embedded_node else shared_cluster.addresses
+
+
 @pytest.mark.parametrize("ends", [True, False], ids=["and the client is shut out", "and it goes on"])
 @pytest.mark.parametrize("point", [UNSENT, LOST, ANSWER_LOST])
-@pytest.mark.parametrize("way", [on_a_line, on_the_loop, to_the_embedded_node])
+@pytest.mark.parametrize("way", [on_a_line, on_the_loop, to_the_embedded_node, to_another_process])
 def test_a_commit_is_done_once_and_nobody_hears_otherwise(
-    tmp_path: Path,  # first: storages are to be closed before it goes
-    shared_cluster: LocalCluster,
+    place: str,  # first: storages are to be closed before it goes
     open_storage: Callable[..., Any],
     commit: Callable[..., bytes],
     wait_for: Callable[..., Any],
@@ -103,11 +123,10 @@ def test_a_commit_is_done_once_and_nobody_hears_otherwise(
     point: str,
     ends: bool,
 ) -> None:
-    place = f"embedded:{tmp_path}/db" if way is to_the_embedded_node else shared_cluster.addresses
     storage, other = open_storage(place), open_storage(place)
     oid = storage.new_oid()
     old = commit(storage, {oid: (z64, b"old")})
-    if way is on_a_line:
+    if way in (on_a_line, to_another_process):
         wait_for(lambda: storage.cluster._lines._free, "a line")
     broken = []
 

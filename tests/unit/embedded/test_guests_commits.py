@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
-from raftstorage.node.embedded import application_node
+from raftstorage.client.cluster.replicas import Replicas
+from raftstorage.client.flows.cluster_errors import RequestRefused
+from raftstorage.client.flows.policy import vote
+from raftstorage.node.embedded import application_node, gathering
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.service.session import QUIET
 from raftstorage.node.wal.files import SystemFiles
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 
@@ -29,9 +35,30 @@ def host(place: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClientStorage]
 
 
 @pytest.fixture
-def guest(place: str, host: ClientStorage) -> Iterator[ClientStorage]:
-    with closing(ClientStorage(f"unix:{directory(place)}/socket", commit_timeout=3.0)) as storage:
-        yield storage
+def visit(place: str, host: ClientStorage) -> Iterator[Callable[..., ClientStorage]]:
+    with ExitStack() as stack:
+        address = f"unix:{directory(place)}/socket"
+        yield lambda **options: stack.enter_context(closing(ClientStorage(address, commit_timeout=3.0, **options)))
+
+
+@pytest.fixture
+def guest(visit: Callable[..., ClientStorage]) -> ClientStorage:
+    return visit()
+
+
+@pytest.fixture
+def proposed(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """What has gone the way of all."""
+    found: list[bytes] = []
+    propose = Driver.propose
+    monkeypatch.setattr(Driver, "propose", lambda self, data: found.append(data) or propose(self, data))
+    return found
+
+
+def body(*written: tuple[bytes, bytes], **more: Any) -> bytes:
+    """Of a transaction that writes objects with these oids and serials."""
+    records = [pb.NewRecord(oid=oid, base_serial=serial, data=b"new") for oid, serial in written]
+    return pb.Transaction(records=records, **more).SerializeToString()
 
 
 def voted(storage: ClientStorage, oid: bytes, serial: bytes, data: bytes) -> TransactionMetaData:
@@ -43,18 +70,103 @@ def voted(storage: ClientStorage, oid: bytes, serial: bytes, data: bytes) -> Tra
 
 
 def test_a_finish_that_is_alone_is_done_at_once_and_told_to_all(
-    host: ClientStorage, guest: ClientStorage, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
+    host: ClientStorage, guest: ClientStorage, proposed: list[bytes], wait_for: Callable[..., Any]
 ) -> None:
     oid = commit(guest, b"first")
-    proposed: list[bytes] = []
-    propose = Driver.propose
-    monkeypatch.setattr(Driver, "propose", lambda self, data: proposed.append(data) or propose(self, data))
     tid = guest.lastTransaction()
     for number in range(50):
         tid = guest.tpc_finish(voted(guest, oid, tid, b"%d" % number))
     assert len(proposed) < 10, "but for those that meet other work of the node"
     wait_for(lambda: host.lastTransaction() == guest.cluster.feed.accepted == tid, "both streams to tell of it")
     assert host.load(oid) == (b"49", tid)
+
+
+@pytest.mark.parametrize("writers", [1, 2])
+def test_commits_are_done_at_once_unless_several_writers_could_share_a_sync(
+    visit: Callable[..., ClientStorage], proposed: list[bytes], writers: int
+) -> None:
+    guests = [visit() for _ in range(writers)]
+    for number in range(50):
+        guests[number % writers].cluster.commit(os.urandom(16), body())
+    assert len(proposed) < 10 if writers == 1 else len(proposed) == 50
+
+
+def test_a_commit_that_is_sent_again_is_done_once(guest: ClientStorage) -> None:
+    """It writes no object, so that no conflict stands in the way."""
+    commit(guest, b"first")
+    identity = os.urandom(16)
+    tid = guest.cluster.commit(identity, body())
+    assert guest.cluster.commit(identity, body()) == tid
+    _, address = guest.cluster.lead(vote(identity, body()))
+    assert guest.cluster.commit(identity, body(), voted_at=address) == tid == guest.cluster.read_point()
+
+
+def test_a_lone_writer_is_refused_what_others_are(visit: Callable[..., ClientStorage]) -> None:
+    guest, reader = visit(), visit(read_only=True)
+    oid, other = commit(guest, b"first"), commit(guest, b"other")
+    serial, stale = guest.getTid(oid), guest.getTid(other)
+    blob = pb.NewRecord(oid=oid, base_serial=serial, data=b"x", blob=pb.Blob(upload_id=bytes(16), size=1))
+
+    def refusal(storage: ClientStorage, identity: bytes, transaction: bytes) -> int:
+        try:
+            return storage.cluster.lead(vote(identity, transaction))[0].vote.conflicts[0].reason
+        except RequestRefused as refused:
+            return refused.reason
+
+    for storage, identity, transaction, reason in (
+        (guest, os.urandom(16), body((oid, stale)), pb.CONFLICT),
+        (guest, os.urandom(16), body(checks=[{"oid": oid, "serial": stale}]), pb.READ_CONFLICT),
+        (guest, os.urandom(16), body((oid, serial), (oid, serial)), pb.INVALID),
+        (guest, os.urandom(16), b"\xff no transaction", pb.INVALID),
+        (guest, os.urandom(16), pb.Transaction(records=[blob]).SerializeToString(), pb.NO_UPLOAD),
+        (guest, b"short", body(), pb.INVALID),
+        (reader, os.urandom(16), body(), pb.READ_ONLY),
+    ):
+        assert [refusal(storage, identity, transaction) for _ in range(2)] == [reason] * 2
+
+
+@pytest.mark.parametrize("how", ["aborts", "goes"])
+def test_a_vote_that_was_taken_at_once_is_given_back(
+    host: ClientStorage, guest: ClientStorage, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    oid = commit(guest, b"first")
+    serial = guest.lastTransaction()
+    meta = voted(guest, oid, serial, b"guest's")
+    if how == "aborts":
+        guest.tpc_abort(meta)
+    else:
+        guest.close()
+    monkeypatch.setattr(host.cluster, "wait_timeout", 10.0)  # less than a lease
+    assert host.tpc_finish(voted(host, oid, serial, b"host's")) > serial
+
+
+def test_an_idle_client_hears_of_commits_together_and_of_all_before_it_reads(
+    visit: Callable[..., ClientStorage], monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
+) -> None:
+    monkeypatch.setattr(gathering, "GATHER_SECONDS", 600.0)
+    guest, idle = visit(), visit()
+    with monkeypatch.context() as earlier_release:
+        hello = Replicas.hello
+        earlier_release.setattr(
+            Replicas, "hello", lambda self: (said := hello(self)).ClearField("takes_gathered") or said
+        )
+        old = visit()
+    oid = commit(guest, b"first")
+    for _ in range(2):  # again, after it has asked
+        for _ in range(2 * QUIET):
+            tid = guest.tpc_finish(voted(guest, oid, guest.lastTransaction(), b"later"))
+        wait_for(lambda tid=tid: old.cluster.feed.accepted == tid, "a client that would not ask to be told")
+        wait_for(lambda: idle.cluster.feed.gatherings > idle._heeded, "the idle one to be warned")
+        assert idle.load(oid) == (b"later", tid)
+
+
+def test_an_idle_client_is_told_of_the_last_commits_without_asking(
+    visit: Callable[..., ClientStorage], wait_for: Callable[..., Any]
+) -> None:
+    guest, idle = visit(), visit()
+    for _ in range(2 * QUIET):
+        tid = guest.cluster.commit(os.urandom(16), body())
+    wait_for(lambda: idle.cluster.feed.last == tid, "the changes")
 
 
 def test_who_waits_for_its_object_goes_on(
