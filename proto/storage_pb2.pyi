@@ -358,26 +358,36 @@ class Record(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., next_serial: _Optional[bytes] = ..., piece: _Optional[int] = ..., next_piece: _Optional[int] = ...) -> None: ...
 
 class LoadMany(_message.Message):
-    __slots__ = ("oids", "before", "at_least", "follow", "into")
+    __slots__ = ("oids", "before", "at_least", "follow", "into", "in_columns")
     OIDS_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
     INTO_FIELD_NUMBER: _ClassVar[int]
+    IN_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     oids: _containers.RepeatedScalarFieldContainer[bytes]
     before: bytes
     at_least: bytes
     follow: int
     into: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, oids: _Optional[_Iterable[bytes]] = ..., before: _Optional[bytes] = ..., at_least: _Optional[bytes] = ..., follow: _Optional[int] = ..., into: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    in_columns: bool
+    def __init__(self, oids: _Optional[_Iterable[bytes]] = ..., before: _Optional[bytes] = ..., at_least: _Optional[bytes] = ..., follow: _Optional[int] = ..., into: _Optional[_Iterable[bytes]] = ..., in_columns: _Optional[bool] = ...) -> None: ...
 
 class Records(_message.Message):
-    __slots__ = ("records", "without_data")
+    __slots__ = ("records", "without_data", "oids", "data", "serials", "next_serials")
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
+    OIDS_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    SERIALS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_SERIALS_FIELD_NUMBER: _ClassVar[int]
     records: _containers.RepeatedCompositeFieldContainer[FoundRecord]
     without_data: _containers.RepeatedCompositeFieldContainer[FoundRecord]
-    def __init__(self, records: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ..., without_data: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ...) -> None: ...
+    oids: _containers.RepeatedScalarFieldContainer[bytes]
+    data: _containers.RepeatedScalarFieldContainer[bytes]
+    serials: _containers.RepeatedScalarFieldContainer[bytes]
+    next_serials: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, records: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ..., without_data: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ..., oids: _Optional[_Iterable[bytes]] = ..., data: _Optional[_Iterable[bytes]] = ..., serials: _Optional[_Iterable[bytes]] = ..., next_serials: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class FoundRecord(_message.Message):
     __slots__ = ("oid", "record", "large")

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, KeysView, Sequence
 from typing import NamedTuple
 
 from raftstorage.proto.tids import Z64
@@ -178,6 +178,22 @@ class RecordCache:
         with self._lock:
             return as_of if as_of > self._known else min(as_of, max(self._forgotten, self._changed.get(oid, Z64)))
 
+    def still_holds(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
+        """Whether what a replica has said of a revision at `as_of` is so at `known`, too."""
+        if as_of == self._known:
+            return True
+        with self._lock:
+            return self._holds(oid, serial, next_serial, as_of)
+
+    def _holds(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
+        after, until = self._gone
+        if after < serial <= until or after < (next_serial or Z64) <= until:
+            return False
+        if next_serial is not None:
+            return True
+        newest = self._changed.get(oid, Z64)
+        return as_of >= self._forgotten and (newest <= as_of or newest <= serial)
+
     # ---- lookups ---------------------------------------------------------------------------------------
 
     def load_before(self, oid: bytes, before: bytes) -> Revision | None:
@@ -220,6 +236,10 @@ class RecordCache:
         """Whether `load_before` would find a revision."""
         return self.peek(oid, before) is not None
 
+    def among(self, oids: KeysView[bytes]) -> set[bytes]:
+        """Those that it has any revision of."""
+        return self._entries.keys() & oids
+
     # ---- filling ---------------------------------------------------------------------------------------
 
     def store(
@@ -236,13 +256,8 @@ class RecordCache:
         if (len(data) + OVERHEAD_BYTES) * _LARGEST_PART > self.max_bytes:
             return False
         with self._lock:
-            after, until = self._gone
-            if after < serial <= until or after < (next_serial or Z64) <= until:
+            if not self._holds(oid, serial, next_serial, as_of):
                 return False
-            if next_serial is None:
-                newest = self._changed.get(oid, Z64)
-                if as_of < self._forgotten or (newest > as_of and newest > serial):
-                    return False
             held = self._entries.get(oid)
             entry = _Entry(oid, data, serial, next_serial)
             first = entry if held is None else _among(held, entry)

@@ -12,6 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -61,6 +62,7 @@ CATCH_UP_SECONDS = 5.0  # for replicas to apply what is committed
 LEVEL_SECONDS = 5.0  # for members to agree on a feature level
 DELIVERY_SECONDS = 60.0  # for the invalidations of a committed transaction to be delivered
 TELL_SECONDS = 1.0  # interval at which the cache's counts are copied to the metrics, while there are calls
+YIELD_SECONDS = 1.0  # for the loop to take up a call, which may have stopped meanwhile
 _LOADS = frozenset({"load_before", "load_serial"})
 
 
@@ -79,6 +81,8 @@ class Cluster:
     links_files = False
     #: Whether `load_here` finds most objects. They are not cached: that takes as long as to find them again.
     reads_here = False
+    #: Whether its node is on this machine.
+    is_near = False
     #: Whether a vote takes a trip to another process.
     votes_by_trip = True
 
@@ -444,10 +448,23 @@ class Cluster:
         """Whether a replica in reach is known to have applied that transaction."""
         return any(replica.applied >= tid and not replica.suspect for replica in self._replicas.table.connected())
 
-    def read_soon(self, call: Call, at_least: bytes, arrived: Callable[[pb.Event | None], object]) -> None:
-        """As `read`, but does not wait: `arrived` gets the answer on the loop, or None if there is none."""
+    def read_soon(
+        self, call: Call, at_least: bytes, arrived: Callable[[pb.Event | None], object], *, yields: bool = False
+    ) -> None:
+        """As `read`, but does not wait: `arrived` gets the answer on the loop, or None if there is none. `yields`:
+        the loop gets the interpreter to send it, from a thread that would keep that for long."""
         flow = policy.read(self.context, call, at_least, self.wait_timeout)
-        self._soon(lambda: self._replicas.launch(flow, Arrival(arrived)))
+        taken: Waiter[None] = Waiter()
+
+        def launch() -> None:
+            # First: else a node on this machine gets the processor of the thread that waits, and keeps it.
+            taken.set_result(None)
+            self._replicas.launch(flow, Arrival(arrived))
+
+        self._soon(launch)
+        if yields:
+            with suppress(TimeoutError):
+                taken.wait(YIELD_SECONDS)
 
     def read_point(self, timeout: float | None = None) -> bytes:
         """The newest tid that was committed before this call (ReadIndex). The feed has accepted all changes up to

@@ -32,7 +32,7 @@ class EmbeddedCluster(Cluster):
     and commits are first tried on a line without a flow: there is only one node to ask.
     """
 
-    links_files = True
+    links_files = is_near = True
     _replicas: LocalReplicas
     _embedded: Embedded
 

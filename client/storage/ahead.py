@@ -7,6 +7,9 @@ class, and the replica follows that record's references itself: a bucket of a BT
 before. A walk goes on while the objects that it brings are used, each time with more. If they are not used, the
 next walks begin with fewer, in the end with none.
 
+Most of what a long walk brings from a node on this machine passes the cache by: to keep a record there takes as
+long as to bring it again. What is walked through a second time is kept.
+
 References are found by their look. Bytes that only look like a reference are asked for in vain, and do no harm.
 """
 
@@ -14,9 +17,10 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import filterfalse, islice, takewhile
 from operator import itemgetter
+from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.references import REFERENCE
@@ -57,6 +61,12 @@ _PATIENCE = 1.0
 _LOOK = 4 * MOST
 #: Classes that a walk goes into.
 _CLASSES = 32
+#: A walk is long when it has brought so many objects. Then those of a trip pass the cache by, but for the first
+#: _CACHED, whose use tells when the walk is to go on. They are kept until _PASSING later trips have come.
+_LONG_WALK, _CACHED, _PASSING = 2000, 64, 8
+
+#: An object's data and serial, and the next serial; empty: there is none.
+Found = tuple[bytes, bytes, bytes]
 
 
 def _class_of(data: bytes) -> bytes:
@@ -112,6 +122,14 @@ def _unseen(data: bytes, at: int, seen: set[bytes]) -> Iterator[bytes]:
     return filterfalse(seen.__contains__, map(itemgetter(1), REFERENCE.finditer(data, at)))
 
 
+class _Passing(NamedTuple):
+    """The records of a trip that pass the cache by, as they were at `as_of`. `left`: not used yet."""
+
+    as_of: bytes
+    records: dict[bytes, Found]
+    left: set[bytes]
+
+
 class _Trip:
     """Objects that were asked for together; once they are here, those that came. `left`: not used yet. `plain`:
     those that refer to no other. `arriving`: the loop puts them into the cache, and `arrived` is yet to be set."""
@@ -140,12 +158,15 @@ class _Trip:
 class _Walk:
     """One way through the objects. `agenda`: records' references that come next, and objects that were asked for,
     to be gone into once they are here. `into`: the classes that it has gone into. `again`: what the latest trip
-    did not come to. `seen`: objects that it need not look at again, also all that came and refer to none."""
+    did not come to. `seen`: objects that it need not look at again, also all that came and refer to none.
+    `passed`: what of the latest trip has passed the cache by."""
 
-    __slots__ = ("again", "agenda", "before", "into", "latest", "seen", "window")
+    __slots__ = ("again", "agenda", "before", "brought", "into", "latest", "passed", "seen", "window")
 
     def __init__(self, before: bytes, window: int, read: _Read) -> None:
         self.before = before
+        self.brought = 0
+        self.passed: Mapping[bytes, Found] = {}
         self.window = window
         self.seen: set[bytes] = set()
         self.agenda: deque[Iterator[bytes] | bytes] = deque([_unseen(read.data, read.at, self.seen)])
@@ -170,10 +191,12 @@ class ReadAhead:
         self.most = min(most, MOST)
         #: What was brought, or is on its way, and was not loaded yet.
         self.expected: dict[bytes, _Trip] = {}
+        #: The latest trip's first.
+        self.passing: tuple[_Passing, ...] = ()
         self._trips: deque[_Trip] = deque()
         #: Trips that ended since `_settle`, and what each has brought. The loop takes no lock: a thread that
         #: holds it may wait for the loop.
-        self._ended: deque[tuple[_Trip, dict[bytes, bytes]]] = deque()
+        self._ended: deque[tuple[_Trip, dict[bytes, bytes], dict[bytes, Found]]] = deque()
         self._lock = threading.Lock()
         self._thread = _Thread()
         self._gone_into: set[bytes] = set()  # classes
@@ -232,11 +255,24 @@ class ReadAhead:
             walk = trip.walk
             if walk is not None and trip is walk.latest and trip.is_used():
                 walk.window = min(2 * walk.window, self.most)
-                self._go_on(walk)
                 # Else the loop gets the interpreter, and the replica the request, when all that came is used up.
-                self._cluster.rouse()
+                self._go_on(walk, yields=True)
         if self.most and oid not in trip.plain:
             self.loaded(data)
+
+    def take_passing(self, oid: bytes, before: bytes) -> tuple[bytes, bytes, bytes | None] | None:
+        """As the cache's `load_before`, of what has come and passes that by."""
+        for as_of, records, left in self.passing:
+            if (found := records.get(oid)) is None:
+                continue
+            data, serial, later = found[0], found[1], found[2] or None
+            if serial < before <= (later or before) and self._cache.still_holds(oid, serial, later, as_of):
+                if oid in left:
+                    left.discard(oid)
+                    self._used += 1
+                self.loaded(data)
+                return data, serial, later
+        return None
 
     # ---- walks -----------------------------------------------------------------------------------------
 
@@ -263,7 +299,7 @@ class ReadAhead:
         self._not_begun += 1
         return 0 if self._not_begun % _TRY_EVERY else min(_TRY, self.most)
 
-    def _go_on(self, walk: _Walk) -> None:
+    def _go_on(self, walk: _Walk, *, yields: bool = False) -> None:
         if not self._cluster.is_applied(preceding(walk.before)):  # as without a majority: see `policy.load`
             return
         most = int(min(_TRIP_BYTES, self._cache.max_bytes / _PART) / self._record_bytes)
@@ -271,7 +307,7 @@ class ReadAhead:
         oids = self._next(walk, most)
         if oids:
             call = pb.LoadMany(oids=oids, before=walk.before, follow=most, into=walk.into)
-            walk.latest = self._send(call, walk)
+            walk.latest = self._send(call, walk, yields=yields)
 
     def _next(self, walk: _Walk, most: int) -> list[bytes]:
         """The next objects to ask for."""
@@ -290,7 +326,8 @@ class ReadAhead:
             else:
                 agenda.popleft()
                 continue
-            data = self._cache.peek(oid, walk.before)
+            found = walk.passed.get(oid)
+            data = self._cache.peek(oid, walk.before) if found is None else found[0]
             if data is not None:
                 if REFERENCE.search(data) and (its_class := _class_of(data)) in self._gone_into:
                     agenda.appendleft(_unseen(data, 0, seen))
@@ -322,7 +359,7 @@ class ReadAhead:
             self._settle()
             self._send(pb.LoadMany(oids=oids, before=before), None)
 
-    def _send(self, many: pb.LoadMany, walk: _Walk | None) -> _Trip:
+    def _send(self, many: pb.LoadMany, walk: _Walk | None, *, yields: bool = False) -> _Trip:
         trip = _Trip(many.oids, walk)
         self.expected.update(dict.fromkeys(trip.left, trip))
         self._trips.append(trip)
@@ -331,31 +368,40 @@ class ReadAhead:
         if len(self._trips) > _TRIPS:
             self._forget(self._trips.popleft())
         many.at_least = as_of = preceding(many.before)
+        many.in_columns = True
+        is_long = walk is not None and walk.brought >= _LONG_WALK and self._cluster.is_near
 
         def arrived(event: pb.Event | None) -> None:
             trip.arriving = True
-            came = {} if event is None else keep(self._cache, event.records, as_of, asked=walk is None)
-            self._ended.append((trip, came))
+            records = {} if event is None else by_oid(event.records)
+            passed: dict[bytes, Found] = {}
+            if is_long and len(held := self._cache.among(records.keys())) < _CACHED / 2:  # else it is walked again
+                first = list(islice(filterfalse(held.__contains__, records), _CACHED))
+                passed, records = records, {oid: records.pop(oid) for oid in first}
+                self.passing = (_Passing(as_of, passed, set(passed)), *self.passing[: _PASSING - 1])
+            self._ended.append((trip, keep(self._cache, records, as_of, asked=walk is None), passed))
             trip.arriving = False
             trip.arrived.set()
 
-        self._cluster.read_soon(Call("load_many", many), as_of, arrived)
+        self._cluster.read_soon(Call("load_many", many), as_of, arrived, yields=yields)
         return trip
 
     def _settle(self) -> None:
         """Looks at what the latest trips have brought."""
         while self._ended:
-            trip, came = self._ended.popleft()
-            self._brought += len(came)
+            trip, came, passed = self._ended.popleft()
+            self._brought += len(came) + len(passed)
             if came:
                 size = sum(map(len, came.values())) / len(came) + OVERHEAD_BYTES
                 self._record_bytes += (size - self._record_bytes) / 4
             self._forget(trip)
             trip.left, trip.count = set(came), len(came)
-            if trip.walk is not None:
-                trip.walk.again = trip.unreached(came)
+            if (walk := trip.walk) is not None:
+                walk.brought += len(came) + len(passed)
+                walk.again, walk.passed = trip.unreached({*came, *passed}), passed
                 trip.plain = plain = {oid for oid, data in came.items() if not REFERENCE.search(data)}
-                trip.walk.seen |= plain
+                into = tuple(self._gone_into) if passed else ()
+                walk.seen.update(plain, [oid for oid, found in passed.items() if not found[0].startswith(into)])
             if trip in self._trips:
                 self.expected.update(dict.fromkeys(came, trip))
 
@@ -366,12 +412,20 @@ class ReadAhead:
                 del self.expected[oid]
 
 
-def keep(cache: RecordCache, records: pb.Records, as_of: bytes, *, asked: bool = False) -> dict[bytes, bytes]:
+def by_oid(records: pb.Records) -> dict[bytes, Found]:
+    """In their order. A node of an earlier release does not answer in columns."""
+    if records.records:
+        return {one.oid: (one.record.data, one.record.serial, one.record.next_serial) for one in records.records}
+    found = zip(records.data[:], records.serials[:], records.next_serials[:], strict=False)
+    return dict(zip(records.oids[:], found, strict=False))
+
+
+def keep(
+    cache: RecordCache, records: Mapping[bytes, Found], as_of: bytes, *, asked: bool = False
+) -> dict[bytes, bytes]:
     """Puts records, as they were at `as_of`, into the cache. Returns the data of each new one, by oid."""
-    came: dict[bytes, bytes] = {}
-    for one in records.records:
-        oid, record = one.oid, one.record
-        data, serial = record.data, record.serial
-        if serial and cache.store(oid, data, serial, record.next_serial or None, as_of, asked):
-            came[oid] = data
-    return came
+    return {
+        oid: data
+        for oid, (data, serial, next_serial) in records.items()
+        if serial and cache.store(oid, data, serial, next_serial or None, as_of, asked)
+    }

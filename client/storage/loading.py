@@ -50,8 +50,13 @@ class Loading:
             return data, serial, None if clamped else later
         ahead = self._ahead
         cached = self.cache.load_before(oid, before)
-        if cached is None and ahead is not None and (ahead.most or ahead.expected) and ahead.missed(oid, before):
-            cached = self.cache.load_before(oid, before)
+        if cached is None and ahead is not None:
+            found = ahead.take_passing(oid, before) if ahead.passing else None
+            if found is None and (ahead.most or ahead.expected) and ahead.missed(oid, before):
+                found = ahead.take_passing(oid, before)
+                cached = self.cache.load_before(oid, before) if found is None else None
+            if found is not None:
+                return (found[0], found[1], None) if clamped else found
         if cached is not None:
             if ahead is not None and oid in ahead.expected:
                 ahead.take(oid, cached.data)

@@ -201,15 +201,18 @@ class Reading:
             return None
         return Revision(data, serial, after)
 
-    def load_all_whole(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
-        """Data and serials of those that are small, as `load_whole` finds them, and with fewer calls for each."""
+    def load_all_whole(
+        self, oids: Iterable[bytes], tid: bytes, *, current: bool = False
+    ) -> dict[bytes, tuple[bytes, bytes]]:
+        """Data and serials of those that are small, as `load_whole` finds them, and with fewer calls for each.
+        `current`: only of those that have no later revision."""
         bound = min(before_tid(tid), self.written_tid)
         records: dict[bytes, tuple[bytes, bytes]] = {}
         if self._dropped or len(tid) != 8:
             return records
         for oid in sorted(oid for oid in oids if len(oid) == 8):  # neighbours are found by a step
             found, following = self._store.around("records", oid + bound, 8)
-            is_seen = following is None or following[8:] > self.pack.tid
+            is_seen = following is None or (not current and following[8:] > self.pack.tid)
             if found is not None and is_seen and (data := read_inline(*found)) is not None:
                 records[oid] = data, found[0][8:]
         return records

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Generator
-from itertools import islice
+from itertools import filterfalse, islice
 
 from raftstorage.node.engine.api import Packed, Position, TooLarge, add_page
 from raftstorage.node.engine.reading import LAST
@@ -26,8 +26,8 @@ SLICE_BYTES = 1 << 20
 LARGE_BYTES = 256 << 10
 #: Of a blob, in one answer, where the client does not say.
 BLOB_BYTES = 256 << 10
-#: Objects that are looked up in one turn.
-TURN = 64
+#: Objects that are looked up in one turn, and in one call.
+TURN, TOGETHER = 64, 32
 
 
 def missing(oid: bytes) -> pb.Event:
@@ -236,44 +236,55 @@ def current_records(engine: Engine, asked: pb.CurrentRecords) -> Steps:
 def load_many(engine: Engine, asked: pb.LoadMany) -> Steps:
     event = pb.Event(records=pb.Records())
     answer = event.records  # filled in place: a message put into another is copied
-    add, before, follow = answer.records.add, asked.before, asked.follow
+    before, follow = asked.before, asked.follow
     wanted = deque(asked.oids)
     known = set(wanted)
     into = tuple(asked.into) if follow else ()
+    small: dict[bytes, tuple[bytes, bytes] | None] = {}  # looked up together; None: to be looked up alone
+    found: list[tuple[bytes, bytes, bytes, bytes]] = []
     size = looked = 0
     room = follow
     while wanted and (room or not into):
         if looked >= TURN:
             looked = 0
             yield
+        if wanted[0] not in small:
+            some = list(filterfalse(small.__contains__, islice(wanted, TOGETHER)))
+            small |= dict.fromkeys(some) | engine.load_all_whole(some, before, current=True)
         looked += 1
         oid = wanted.popleft()
-        try:
-            revision = engine.load_before(oid, before, LARGE_BYTES)
-        except TooLarge:
-            continue
-        except (KeyError, Packed):
-            revision = None
-        if revision is None or revision.data is None:
-            if not follow:
-                serial = b"" if revision is None else revision.serial
-                answer.without_data.add(oid=oid, record=pb.Record(serial=serial))
-            continue
-        data = revision.data
+        if (record := small[oid]) is not None:
+            (data, serial), next_serial = record, b""
+        else:
+            try:
+                revision = engine.load_before(oid, before, LARGE_BYTES)
+            except TooLarge:
+                continue
+            except (KeyError, Packed):
+                revision = None
+            if revision is None or revision.data is None:
+                if not follow:
+                    serial = b"" if revision is None else revision.serial
+                    answer.without_data.add(oid=oid, record=pb.Record(serial=serial))
+                continue
+            data, serial, next_serial = revision.data, revision.serial, revision.next_serial or b""
         size += len(data) + 60
         if size > PAGE_BYTES:
             break
         looked += len(data) >> 13
-        record = add(oid=oid).record
-        record.data, record.serial = data, revision.serial
-        if revision.next_serial is not None:
-            record.next_serial = revision.next_serial
+        found.append((oid, data, serial, next_serial))
         room -= 1
         if into:
             if data.startswith(into):
                 wanted.extendleft(reversed(_references(data, room, known)))
         elif len(wanted) < room:
             wanted.extend(_references(data, room - len(wanted), known))
+    if asked.in_columns and found:
+        answer.oids[:], answer.data[:], answer.serials[:], answer.next_serials[:] = zip(*found, strict=True)
+        return event
+    for oid, data, serial, next_serial in found:
+        one = answer.records.add(oid=oid).record
+        one.data, one.serial, one.next_serial = data, serial, next_serial
     return event
 
 

@@ -20,7 +20,7 @@ from raftstorage.client.flows import policy
 from raftstorage.client.flows.bodies import LargeBody
 from raftstorage.client.flows.cluster_errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.flows.policy import Call, Flow
-from raftstorage.client.storage.ahead import keep
+from raftstorage.client.storage.ahead import by_oid, keep
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
@@ -110,9 +110,9 @@ class Along:
 
     def set_result(self, result: tuple[pb.Event, str]) -> None:
         self.done = True
-        records = result[0].records
-        for one in records.records:
-            one.record.data = unwrap(one.record.data)
+        records = by_oid(result[0].records)
+        for oid, (data, serial, next_serial) in records.items():
+            records[oid] = unwrap(data), serial, next_serial
         keep(self._client.cache, records, self._as_of)
 
     def set_error(self, error: BaseException) -> None:
@@ -255,6 +255,7 @@ class SimClient:
             self._known[oid] = None
             if len(self._known) > 3 and self._ahead.random() < 0.3:
                 more = pb.LoadMany(oids=self._ahead.sample(list(self._known), 3), before=before, at_least=snapshot)
+                more.in_columns = True
                 along = policy.read(self.context, Call("load_many", more), snapshot, READ_SECONDS)
                 self.replicas.launch(along, Along(self, snapshot))
         asked = pb.LoadBefore(oid=oid, before=before, at_least=snapshot)

@@ -322,11 +322,16 @@ class FakeCluster:
         tid, data = revisions[older[-1]]
         return Revision(data, tid, revisions[older[-1] + 1][0] if older[-1] + 1 < len(revisions) else None)
 
+    def load_all_whole(self, oids: object, before: bytes, *, current: bool) -> dict[bytes, tuple[bytes, bytes]]:
+        """As an Engine that is to be asked for each."""
+        return {}
+
     def _load_many(self, node: Node, call: pb.LoadMany) -> pb.Event:
         if node.lagging or call.at_least > self.last:
             return pb.Event(failure=pb.Failure(reason=pb.LAGGING))
         if not self.goes_into_records:
             call.ClearField("follow")
+            call.ClearField("in_columns")
         steps = load_many(cast(Engine, self), call)
         while True:
             try:

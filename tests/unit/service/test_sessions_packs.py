@@ -316,6 +316,14 @@ async def test_many_records_and_what_they_refer_to() -> None:
         asked = await client.ask(load_many=pb.LoadMany(oids=[oid(4)], before=bases[4]))
         found = asked.records.records[0].record
         assert (found.data, found.serial, found.next_serial) == (record(5), tid, bases[4])
+        many = pb.LoadMany(oids=[oid(4), oid(99), oid(5)], before=bases[4], in_columns=True)
+        assert (await client.ask(load_many=many)).records == pb.Records(
+            oids=[oid(4), oid(5)],
+            data=[record(5), record()],
+            serials=[tid, tid],
+            next_serials=[bases[4], b""],
+            without_data=[pb.FoundRecord(oid=oid(99), record=pb.Record())],
+        )
 
         async def without_data(before: bytes, **options: Any) -> list[tuple[bytes, bytes]]:
             many = pb.LoadMany(oids=[oid(4), oid(99)], before=before, **options)

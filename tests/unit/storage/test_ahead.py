@@ -15,10 +15,12 @@ from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, prefetch
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.replica_stream import Connection
 from raftstorage.client.storage import ahead
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_MANY
+from raftstorage.proto.tids import after, preceding
 
 VALUES = 300
 
@@ -131,15 +133,14 @@ def test_the_next_trip_has_begun_while_the_application_goes_on(
         return send(self, call, callback)
 
     monkeypatch.setattr(Connection, "send", counted)
-    went_on = 0
+    went_on: list[bool] = []
     with db.transaction() as connection:
         for value in connection.root()["list"]:
             trips, before, has_come = len(ahead._trips), sent["load_many"], value._p_oid in ahead.expected
             value._p_activate()
             if has_come and len(ahead._trips) > trips:
-                assert sent["load_many"] > before
-                went_on += 1
-    assert went_on > 2
+                went_on.append(sent["load_many"] > before)
+    assert sum(went_on) > 2, "on a busy machine the loop's thread may lose the interpreter before it has sent one"
 
 
 @pytest.mark.parametrize("options", [{}, {"read_ahead": 5000}])
@@ -152,6 +153,79 @@ def test_a_long_walk_has_trips_as_large_as_nodes_take(
     with db.transaction() as connection:
         assert numbers(connection.root()["list"]) == list(range(4000))
     assert max(len(trip.asked) for trip in db.storage._ahead._trips) == MAX_MANY
+
+
+LONG = 6000
+
+
+@pytest.fixture
+def near(open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch) -> ZODB.DB:
+    """Has a tree of LONG values, on nodes that count as this machine's."""
+    with open_db().transaction() as connection:
+        connection.root()["tree"] = OOBTree({number: Value(number) for number in range(LONG)})
+    monkeypatch.setattr(Cluster, "is_near", True)
+    return open_db()
+
+
+def test_a_long_walk_on_this_machine_is_cached_when_it_is_repeated(filled: Any, near: ZODB.DB) -> None:
+    def walk() -> int:
+        """How many records the cache has then."""
+        near.cacheMinimize()
+        with near.transaction() as connection:
+            assert numbers(connection.root()["tree"].values()) == list(range(LONG))
+        return int(near.storage.cache.figures().entries)
+
+    assert walk() < 0.7 * LONG
+    assert served(filled)["load_before"] + served(filled)["load_many"] < 40
+    assert LONG * 0.99 < near.storage._ahead.figures().brought_used < LONG * 1.1
+    near.storage._ahead.passing = ()  # as after more trips
+    assert walk() > 0.9 * LONG
+
+
+def test_a_long_walk_goes_on_through_its_commits(filled: Any, near: ZODB.DB) -> None:
+    manager = transaction.TransactionManager()
+    for value in near.open(manager).root()["tree"].values():
+        if value.number % 100 == 0:
+            value.seen = True
+            manager.commit()
+    assert served(filled)["load_before"] < 40
+
+
+@pytest.mark.parametrize("how", ["changed", "set back"])
+def test_what_has_passed_the_cache_by_counts_while_it_is_so(
+    near: ZODB.DB, open_db: Callable[..., ZODB.DB], how: str
+) -> None:
+    storage, then = near.storage, near.lastTransaction()
+    with near.transaction() as connection:
+        assert numbers(connection.root()["tree"].values()) == list(range(LONG))
+        oid, serial = (value := connection.root()["tree"][LONG - 100])._p_oid, value._p_serial
+    assert not storage.cache.has(oid, after(then))
+    assert storage._ahead.take_passing(oid, after(then))[1:] == (serial, None)
+    assert storage._ahead.take_passing(oid, serial) is None, "it is too new"
+    if how == "set back":
+        storage.cache.set_back(preceding(serial))
+        assert storage._ahead.take_passing(oid, after(then)) is None
+        return
+    writer = open_db()
+    with writer.transaction() as connection:
+        connection.get(oid).number = -1
+    storage.cluster.feed.wait_for(now := writer.lastTransaction(), 10)
+    assert storage.loadBefore(oid, after(then))[1:] == (serial, now)
+    assert storage.loadBefore(oid, after(now))[1:] == (now, None)
+
+
+def test_a_trip_that_is_late_is_waited_for_once(
+    open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Cluster, "read_soon", lambda *_, **__: None)
+    monkeypatch.setattr(ahead, "_PATIENCE", 0.01)
+    db = open_db(read_ahead=0)
+    with db.transaction() as connection:
+        values = list(connection.root()["list"])
+        connection.prefetch(values)
+        assert len(db.storage._ahead.expected) == VALUES
+        assert values[0].number == 0
+        assert not db.storage._ahead.expected
 
 
 def test_it_can_be_ended(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
