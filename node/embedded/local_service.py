@@ -14,6 +14,7 @@ from raftstorage.node.directory.identity import NodeIdentity
 from raftstorage.node.embedded.gathering import Gathering
 from raftstorage.node.embedded.guests import Guests
 from raftstorage.node.embedded.interpreter import is_wanted
+from raftstorage.node.embedded.lingering import Lingering
 from raftstorage.node.embedded.loads import Loads
 from raftstorage.node.embedded.rest import Rest
 from raftstorage.node.engine.api import Applied, EngineError
@@ -126,6 +127,8 @@ class LocalService(StorageService):
         #: Called with False when nobody uses the database any more, and with True when somebody does again.
         self.on_use: Callable[[bool], None] = lambda used: None
         self.loads = loads
+        #: Set in a process that only serves.
+        self.lingering: Lingering | None = None
         self._loop = asyncio.get_running_loop()
         self._votes: deque[Claim] = deque()
         # Larger ones are looked at record by record.
@@ -275,7 +278,7 @@ class LocalService(StorageService):
             self._driver.fail(Interrupted(f"a commit was interrupted by {type(error).__name__}"))
 
     def _keep_votes(self) -> None:
-        """The coordinator knows from now on what was voted for in other threads."""
+        """The coordinator knows from now on what `vote` and `_takes` have voted for."""
         while self._votes:
             claim = self._votes.popleft()
             transaction = pb.Transaction.FromString(claim.body)
@@ -285,16 +288,20 @@ class LocalService(StorageService):
     def _handle(
         self, session: ClientSession, request: pb.Request, put: Callable[[pb.Event], None] | None = None
     ) -> asyncio.Future[None] | None:
-        if self._does_at_once(session, request, put):
+        lingering, call = self.lingering, request.WhichOneof("call") or ""
+        if lingering is not None:
+            lingering.asked()
+        if self._does_at_once(session, call, request, put):
+            if lingering is not None and put is not None and session is self._writer:
+                lingering.answered(call)
             return None
         self._keep_votes()
         return super()._handle(session, request, put)
 
-    def _does_at_once(self, session: ClientSession, request: pb.Request, line: Reply | None) -> bool:
+    def _does_at_once(self, session: ClientSession, call: str, request: pb.Request, line: Reply | None) -> bool:
         """The way of `vote` and `finish` for requests, while one client writes alone: several share their syncs.
         False: the request is not answered, and goes the way of all."""
-        call, number, put = request.WhichOneof("call"), request.id, line or session.put
-        has_room = self._has_room()
+        number, put, has_room = request.id, line or session.put, self._has_room()
         if call not in _AT_ONCE or call not in session.allowed or not number or not self._driver.is_ready_leader:
             return False
         session.unasked = 0
@@ -318,12 +325,8 @@ class LocalService(StorageService):
     def _takes(self, session: ClientSession, asked: pb.Vote | pb.Commit) -> bool:
         """Votes on a new, small transaction without blobs while no other one is under way. False: nothing is
         reserved."""
-        identity, body, coordinator, engine = (
-            asked.transaction_id,
-            asked.transaction,
-            self._coordinator,
-            self._engine,
-        )
+        identity, body = asked.transaction_id, asked.transaction
+        coordinator, engine = self._coordinator, self._engine
         if len(identity) != 16 or asked.parts or len(body) > self._small or session.restores:
             return False
         if self._votes or not coordinator.is_idle or self._pending.queue or self._continuity.expected:
