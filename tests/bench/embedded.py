@@ -12,7 +12,9 @@
 - idle: processor time of an open database that nobody uses, a second: in the seconds after a commit, until its
   node rests, and from then on. Of a shared one: of a client and the process that serves it together.
 - shared: commits and walks of a process that shares its directory with another one, beside those of a lone one.
-  The other one does nothing, and hears of each commit. With `open`, a commit is a whole `db.transaction()`.
+  The other one does nothing. With `open`, a commit is a whole `db.transaction()`.
+- stolen: the part of the processors' time that a virtual machine's host has given to others meanwhile. It makes
+  each wake-up of a thread longer, and so costs a shared directory more than a lone process.
 
 The figures are medians of all rounds, and a ratio is the median of the rounds' ones: above 1 we are quicker.
 `--only`: part of a name.
@@ -31,6 +33,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import psutil
 import ZODB
 from BTrees.IOBTree import IOBTree
 from persistent import Persistent
@@ -192,6 +195,7 @@ def main(
     rounds: int = 7, seconds: float = 1.0, objects: int = 100_000, directory: Path = Path(), only: str = ""
 ) -> None:
     heading("", *KINDS, "ratio")
+    psutil.cpu_times_percent()  # from here on
 
     def compare(name: str, sides: dict[str, Any], measure: Callable[[Any], float]) -> None:
         if only in name:
@@ -253,6 +257,7 @@ def main(
             for at, when in enumerate(("after a commit", "at rest")):
                 row(f"idle: processor ms a second, {when}", *(f"{each[at]:.2f}" for each in used), "")
                 row(f"idle: the same, shared, {when}", f"{of_shared[at]:.2f}", "", "")
+    row("stolen: percent", f"{getattr(psutil.cpu_times_percent(), 'steal', 0.0):.1f}", "", "")
 
 
 if __name__ == "__main__":
