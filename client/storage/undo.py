@@ -86,8 +86,7 @@ class Undo:
                 made.append(self._record(record, earlier[record.oid], now))
             except POSException.UndoError as error:
                 failures.append((record.oid, error))
-        if self._tid <= self._reader.packed():  # asked last: what a pack has removed looks as if it never was
-            raise POSException.UndoError("non-undoable transaction")
+        self._refuse_packed("non-undoable transaction")  # last: what a pack has removed looks as if it never was
         if failures:
             raise POSException.MultipleUndoErrors(failures)
         return made
@@ -95,10 +94,17 @@ class Undo:
     def _transaction(self) -> list[pb.StoredRecord]:
         transaction = self._reader.transaction(self._tid)
         if transaction is None:
+            self._refuse_packed("Invalid transaction id")
             raise POSException.UndoError("Invalid transaction id")
         if transaction.status not in (b"", b" "):
+            self._refuse_packed("non-undoable transaction")
             raise POSException.UndoError("non-undoable transaction")
         return list(transaction.records)
+
+    def _refuse_packed(self, what: str) -> None:
+        """`what`: FileStorage's words."""
+        if self._tid <= (packed := self._reader.packed()):
+            raise POSException.UndoError(f"{what}: a pack has removed the history up to {packed.hex()}")
 
     def _record(self, undone: pb.StoredRecord, earlier: Found, now: _Now) -> Record:
         oid = undone.oid

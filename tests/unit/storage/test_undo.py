@@ -198,8 +198,10 @@ def test_what_is_packed_can_not_be_undone(storage: ClientStorage) -> None:
     later(storage)
     third = commit(storage, {oid: (second, counter(3))})
     pack_to(storage, second, gc=False)
-    with pytest.raises(POSException.UndoError, match="non-undoable"):
+    with pytest.raises(POSException.UndoError, match=r"non-undoable.*a pack has removed"):
         undo(storage, second)
+    with pytest.raises(POSException.UndoError, match="a pack has removed"):
+        undo(storage, first)
     undo(storage, third)
     assert storage.load(oid)[0] == counter(2)
 
