@@ -11,10 +11,10 @@ from typing import Any
 import grpc
 from raftstorage.ops.command_error import CommandError
 from raftstorage.ops.leader_calls import members
-from raftstorage.ops.status import CHANNEL_OPTIONS, StatusClient, fields_of
+from raftstorage.ops.status import CHANNEL_OPTIONS, StatusClient, Survey, fields_of
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
-from raftstorage.proto.net.channels import command_channel, refusal
+from raftstorage.proto.net.channels import CommandAccess, command_channel, refusal
 from raftstorage.proto.reports.statuses import leader_of
 
 #: Pause before a node that lags, or is packing, is asked again.
@@ -65,16 +65,45 @@ def verify(
     `timeout`: seconds without a report before a node is given up. CommandError when no leader is found.
     """
     nodes = [Found(m.node_id, m.address) for m in members(addresses, min(timeout, 30.0)).members]
-    wanted = tid or _last_tid(addresses, timeout)
-    request = pb.VerifyRequest(tid=wanted, references=references)
-    threads = [threading.Thread(target=_ask, args=(node, request, timeout), daemon=True) for node in nodes]
+    request = pb.VerifyRequest(tid=tid or _last_tid(addresses, timeout), references=references)
+    return _ask_all(nodes, request, timeout, progress)
+
+
+def verify_directory(
+    place: str,
+    *,
+    tid: bytes | None,
+    references: bool,
+    timeout: float,
+    progress: Callable[[Sequence[Found]], object] = lambda nodes: None,
+) -> Verdict:
+    """As `verify`, of "embedded:DIR", also while an application has it open. The cluster layer's errors."""
+    with Survey(place) as directory:
+        (status,) = directory.look(timeout)
+        if status.reply is None:
+            raise CommandError(f"{place} does not answer: {status.error}")
+        node = Found(status.reply.node_id, status.address)
+        request = pb.VerifyRequest(tid=tid or status.reply.last_tid, references=references)
+        verdict = _ask_all([node], request, timeout, progress, access=False)
+    node.address = place
+    return verdict
+
+
+def _ask_all(
+    nodes: list[Found],
+    request: pb.VerifyRequest,
+    timeout: float,
+    progress: Callable[[Sequence[Found]], object],
+    access: CommandAccess = None,
+) -> Verdict:
+    threads = [threading.Thread(target=_ask, args=(node, request, timeout, access), daemon=True) for node in nodes]
     for thread in threads:
         thread.start()
     for thread in threads:
         while thread.is_alive():
             thread.join(0.2)
             progress(nodes)
-    return Verdict(wanted, nodes, _compare(nodes))
+    return Verdict(request.tid, nodes, _compare(nodes))
 
 
 def _last_tid(addresses: Sequence[str], timeout: float) -> bytes:
@@ -88,9 +117,9 @@ def _last_tid(addresses: Sequence[str], timeout: float) -> bytes:
     return max(found)
 
 
-def _ask(node: Found, request: pb.VerifyRequest, timeout: float) -> None:
+def _ask(node: Found, request: pb.VerifyRequest, timeout: float, access: CommandAccess = None) -> None:
     """Verifies one node. A node that lags, packs or restarts is asked again."""
-    with StatusClient([node.address]) as client:
+    with StatusClient([node.address], access) as client:
         (status,) = client.ask(min(timeout, AWAY_SECONDS), wait=True)
         if status.reply is None:
             (status,) = client.ask(1.0)  # and why
@@ -101,14 +130,14 @@ def _ask(node: Found, request: pb.VerifyRequest, timeout: float) -> None:
     pause = threading.Event()
     while True:
         try:
-            for report in _reports(node.address, request, timeout):
+            for report in _reports(node.address, request, timeout, access):
                 node.report = report
                 node.problems += report.problems
                 node.error = ""
                 deadline = time.monotonic() + timeout
             return
         except grpc.RpcError as error:
-            code, details = refusal(error, node.address)
+            code, details = refusal(error, node.address, access)
             node.error = str(details) if code is grpc.StatusCode.FAILED_PRECONDITION else f"{code.name}: {details}"
             node.problems.clear()
             node.report = pb.VerifyReport()
@@ -117,9 +146,9 @@ def _ask(node: Found, request: pb.VerifyRequest, timeout: float) -> None:
         pause.wait(AGAIN_SECONDS)
 
 
-def _reports(address: str, request: pb.VerifyRequest, timeout: float) -> Any:
+def _reports(address: str, request: pb.VerifyRequest, timeout: float, access: CommandAccess) -> Any:
     """Yields reports; grpc.RpcError after `timeout` seconds without one."""
-    with command_channel(address, options=CHANNEL_OPTIONS) as channel:
+    with command_channel(address, CHANNEL_OPTIONS, access) as channel:
         call = admin_pb2_grpc.AdminStub(channel).Verify(request)  # type: ignore[no-untyped-call]
         watchdog = threading.Timer(timeout, call.cancel)
         watchdog.start()

@@ -1,7 +1,9 @@
-"""What commands ask of a directory that an application uses: its node's state, and the processes that use it."""
+"""What commands ask of a directory that an application uses: its node's state, its clients, its records."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +58,11 @@ class DirectoryAdmin(admin_pb2_grpc.AdminServicer):
 
     async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusReply:  # noqa: N802 - generated name
         return await self._whole.Status(request, context)
+
+    async def Verify(self, request: pb.VerifyRequest, context: Any) -> AsyncIterator[pb.VerifyReport]:  # noqa: N802
+        async with aclosing(self._whole.Verify(request, context)) as reports:
+            async for report in reports:
+                yield report
 
     async def Clients(self, request: pb.ClientsRequest, context: Any) -> pb.ClientsReply:  # noqa: N802
         return await self._whole.Clients(request, context)

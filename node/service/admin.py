@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from typing import Any, TypeVar
@@ -185,7 +185,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Verify(  # noqa: N802 - generated name
         self, request: pb.VerifyRequest, context: Any
-    ) -> AsyncIterator[pb.VerifyReport]:
+    ) -> AsyncGenerator[pb.VerifyReport, None]:
         try:
             async for report in self._verifier.reports(request):
                 yield report

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated
 
 import typer
 from raftstorage.ops import node_checks as module
 from raftstorage.ops.console import echo, guard, print_json
 from raftstorage.ops.parameters import Json, duration
-from raftstorage.ops.status import DEFAULT_ADDRESSES, size, split_addresses
+from raftstorage.ops.status import DEFAULT_ADDRESSES, EMBEDDED, size, split_addresses
 from raftstorage.proto.words.names import parse_tid
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeRemainingColumn
@@ -25,7 +26,9 @@ def verify(
         bool, typer.Option("--references", help="Also whether what current objects refer to is there.")
     ] = False,
     as_json: Json = False,
-    addresses: Annotated[str, typer.Option(help="Some nodes, host:port,host:port,...")] = DEFAULT_ADDRESSES,
+    addresses: Annotated[
+        str, typer.Option(help="Some nodes, host:port,host:port,... or embedded:DIR.")
+    ] = DEFAULT_ADDRESSES,
     timeout: Annotated[float, duration("How long to wait for news of a node.", least=1)] = 30.0,
 ) -> None:
     """Have every node read all its records and blobs and compare checksums; compare the nodes.
@@ -33,10 +36,14 @@ def verify(
     It goes on beside their other work. Exit status 1 when something is damaged, differs, or could not be read.
     """
     wanted = parse_tid(tid) if tid else None
+    is_directory = addresses.strip().startswith(f"{EMBEDDED}:")
+    check = (
+        partial(module.verify_directory, addresses)
+        if is_directory
+        else partial(module.verify, split_addresses(addresses))
+    )
     with _Bars() as bars:
-        verdict = module.verify(
-            split_addresses(addresses), tid=wanted, references=references, timeout=timeout, progress=bars.told
-        )
+        verdict = check(tid=wanted, references=references, timeout=timeout, progress=bars.told)
     if as_json:
         print_json(module.as_json(verdict))
     else:

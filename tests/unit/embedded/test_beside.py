@@ -36,11 +36,13 @@ def test_commands_go_to_the_process_that_has_it(disk_directory: Path, monkeypatc
         run("pack", "--addresses", place)
         (copy,) = subscriptions(db.storage.cluster)
         assert "all is well" in run("status", "--addresses", place)
+        assert f"node 1 at {place}: " in run("verify", "--references", "--addresses", place)
         assert str(os.getpid()) in run("clients", "--addresses", place)
         assert copy.name in run("unsubscribe", os.path.relpath(backup), "--addresses", place)
         assert subscriptions(db.storage.cluster) == []
         with db.transaction() as connection:
             assert connection.root["n"] == 1
     assert not (disk_directory / "data" / "socket").exists()
+    assert "sound" in run("verify", "--addresses", place)
     with open_database(f"backup:{backup}") as old, old.connect() as connection:
         assert connection.root["n"] == 1

@@ -474,7 +474,7 @@ def test_addresses() -> None:
     assert split_addresses("a:1, b:2,[::1]:3,") == ["a:1", "b:2", "[::1]:3"]
 
 
-@pytest.mark.parametrize("command", ["verify", "member list", "transfer-leader"])
+@pytest.mark.parametrize("command", ["member list", "transfer-leader"])
 def test_a_command_that_needs_a_port_says_how_a_directory_gets_one(command: str) -> None:
     result = CliRunner().invoke(app, [*command.split(), "--addresses", "embedded:./my data"])
     assert result.exit_code == 2
