@@ -192,7 +192,7 @@ class Simulation:
             self.copy = Copy(self.clients[0], copies, strict=not clocks and not full)
         names = [client.name for client in self.clients]
         self.breaker = Breaker(self.world, self.network, self.nodes, names)
-        self.operator = Operator(self.world, self.nodes, self._new_node)
+        self.operator = Operator(self.world, self.nodes, self._new_node, taken=len(self.nodes))
         self.breaker.change_members = self.operator.change
         self.backups = Backups(self.world, self.nodes, self.watcher, self.objects)
 
