@@ -123,8 +123,10 @@ def _unseen(data: bytes, at: int, seen: set[bytes]) -> Iterator[bytes]:
 
 
 class _Passing(NamedTuple):
-    """The records of a trip that pass the cache by, as they were at `as_of`. `left`: not used yet."""
+    """The records of a trip that pass the cache by, as they were at `as_of` in that `era` of the feed. `left`: not
+    used yet."""
 
+    era: int
     as_of: bytes
     records: dict[bytes, Found]
     left: set[bytes]
@@ -262,8 +264,8 @@ class ReadAhead:
 
     def take_passing(self, oid: bytes, before: bytes) -> tuple[bytes, bytes, bytes | None] | None:
         """As the cache's `load_before`, of what has come and passes that by."""
-        for as_of, records, left in self.passing:
-            if (found := records.get(oid)) is None:
+        for era, as_of, records, left in self.passing:
+            if (found := records.get(oid)) is None or era != self._cluster.feed.accepted_era:
                 continue
             data, serial, later = found[0], found[1], found[2] or None
             if serial < before <= (later or before) and self._cache.still_holds(oid, serial, later, as_of):
@@ -369,6 +371,7 @@ class ReadAhead:
             self._forget(self._trips.popleft())
         many.at_least = as_of = preceding(many.before)
         many.in_columns = True
+        era = self._cluster.feed.accepted_era
         is_long = walk is not None and walk.brought >= _LONG_WALK and self._cluster.is_near
 
         def arrived(event: pb.Event | None) -> None:
@@ -378,13 +381,20 @@ class ReadAhead:
             if is_long and len(held := self._cache.among(records.keys())) < _CACHED / 2:  # else it is walked again
                 first = list(islice(filterfalse(held.__contains__, records), _CACHED))
                 passed, records = records, {oid: records.pop(oid) for oid in first}
-                self.passing = (_Passing(as_of, passed, set(passed)), *self.passing[: _PASSING - 1])
+                self._pass(_Passing(era, as_of, passed, set(passed)))
             self._ended.append((trip, keep(self._cache, records, as_of, asked=walk is None), passed))
             trip.arriving = False
             trip.arrived.set()
 
         self._cluster.read_soon(Call("load_many", many), as_of, arrived, yields=yields)
         return trip
+
+    def _pass(self, new: _Passing) -> None:
+        """On the loop. With many walks at once the oldest trip is still needed: its rest goes into the cache."""
+        for era, as_of, records, left in self.passing[_PASSING - 1 :]:
+            if era == self._cluster.feed.accepted_era:
+                keep(self._cache, {oid: records[oid] for oid in left.copy()}, as_of)
+        self.passing = (new, *self.passing[: _PASSING - 1])
 
     def _settle(self) -> None:
         """Looks at what the latest trips have brought."""

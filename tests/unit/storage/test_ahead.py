@@ -16,11 +16,12 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.replica_stream import Connection
 from raftstorage.client.storage import ahead
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_MANY
-from raftstorage.proto.tids import after, preceding
+from raftstorage.proto.tids import after
 
 VALUES = 300
 
@@ -182,6 +183,15 @@ def test_a_long_walk_on_this_machine_is_cached_when_it_is_repeated(filled: Any, 
     assert walk() > 0.9 * LONG
 
 
+def test_many_long_walks_at_once_lose_nothing_of_their_trips(
+    filled: Any, near: ZODB.DB, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ahead, "_PASSING", 1)  # as if others' trips had come meanwhile
+    with near.transaction() as connection:
+        assert numbers(connection.root()["tree"].values()) == list(range(LONG))
+    assert served(filled)["load_before"] < 40
+
+
 def test_a_long_walk_goes_on_through_its_commits(filled: Any, near: ZODB.DB) -> None:
     manager = transaction.TransactionManager()
     for value in near.open(manager).root()["tree"].values():
@@ -203,7 +213,7 @@ def test_what_has_passed_the_cache_by_counts_while_it_is_so(
     assert storage._ahead.take_passing(oid, after(then))[1:] == (serial, None)
     assert storage._ahead.take_passing(oid, serial) is None, "it is too new"
     if how == "set back":
-        storage.cache.set_back(preceding(serial))
+        run_in_loop(lambda: storage.cluster.feed.set_back(serial))  # to a copy, which may have changed it since
         assert storage._ahead.take_passing(oid, after(then)) is None
         return
     writer = open_db()
