@@ -525,8 +525,13 @@ class Cluster:
 
         RequestRefused: it is not committed. ClientDisconnected: it was never sent. CommitOutcomeUnknown.
         """
+        return self._commit(transaction_id, body, voted_at, era, trace, self.commit_timeout)
+
+    def _commit(
+        self, transaction_id: bytes, body: Body, voted_at: str, era: int | None, trace: str, timeout: float
+    ) -> bytes:
         now = self.feed.accepted_era
-        flow = self._replicas.commit(transaction_id, body, voted_at, self.commit_timeout, trace)
+        flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace)
         try:
             event, address = self._run("finish" if voted_at else "commit", flow, era)
         except CommitOutcomeUnknown as unknown:

@@ -13,7 +13,7 @@ from raftstorage.proto.system.lending import LendingLoop
 from ..flows.bodies import NO_PARTS, Body
 from ..flows.cluster_errors import ClientDisconnected, ClusterError, RequestRefused
 from ..flows.policy import ALONE_SECONDS, UNSURE, Call, Send
-from ..flows.refusals import once_sent
+from ..flows.refusals import TOO_MUCH, once_sent
 from .cluster import Cluster
 from .embedded import Embedded
 from .embedded_replica import LocalReplicas, Revision, Serials
@@ -22,6 +22,9 @@ from .loop import Waiter, run_in_loop
 
 #: For the process that has the directory to answer one that opens it. It may compute, or be stopped.
 ANSWER_SECONDS = 6.0
+
+#: In place of an answer that did not come.
+_UNANSWERED = pb.Event()
 
 
 class EmbeddedCluster(Cluster):
@@ -61,46 +64,53 @@ class EmbeddedCluster(Cluster):
 
     def lead(self, call: Call, timeout: float | None = None, *, era: int | None = None) -> tuple[pb.Event, str]:
         """See `Cluster.lead`. A vote that is not simply answered goes as in any cluster."""
-        left = self.wait_timeout if timeout is None else timeout
+        seconds, begun = self.wait_timeout if timeout is None else timeout, time.perf_counter()
         is_small = call.kind == "vote" and call.size <= SMALL_BYTES and call.parts is NO_PARTS
         if is_small and not self.reads_here and era in (None, self.feed.accepted_era):
-            begun = time.perf_counter()
             try:
-                event = self._lines.lead("vote", pb.Request(id=1, vote=call.message), min(left / 2, ALONE_SECONDS))
+                event = self._lines.lead("vote", pb.Request(id=1, vote=call.message), _first_part(seconds))
             except OSError:
-                event = None
+                event = _UNANSWERED
             if event is not None and event.HasField("vote"):
                 self._answered("vote", begun)
                 if event.vote.conflicts:
                     self._wait_for_winners(event.vote)
                 return event, self._embedded.address
-            left = max(left / 2, left - (time.perf_counter() - begun))
-        return super().lead(call, left, era=era)
+            if event is not None:
+                seconds = self._again("vote", event, seconds, begun)
+        return super().lead(call, seconds, era=era)
 
     def commit(
         self, transaction_id: bytes, body: Body, *, voted_at: str = "", era: int | None = None, trace: str = ""
     ) -> bytes:
         """See `Cluster.commit`. All that is not simply committed, or in conflict, goes as in any cluster."""
-        now, may_be_done = self.feed.accepted_era, False
-        if not trace and era in (None, now):
-            begun, call = time.perf_counter(), "finish" if voted_at else "commit"
-            try:
-                event = self._commit_at_once(call, transaction_id, body)
-            except OSError:
-                event, may_be_done = None, True
-            if event is not None:
-                if event.HasField("committed"):
-                    self._answered(call, begun)
-                    return self._note(event.committed, self._embedded.address, now)
-                if event.failure.reason in (pb.CONFLICT, pb.READ_CONFLICT):
-                    raise RequestRefused(event.failure)
-                may_be_done = event.failure.reason in UNSURE
+        now, begun, call = self.feed.accepted_era, time.perf_counter(), "finish" if voted_at else "commit"
         try:
+            event = None if trace or era not in (None, now) else self._commit_at_once(call, transaction_id, body)
+        except OSError:
+            event = _UNANSWERED
+        if event is None:
             return super().commit(transaction_id, body, voted_at=voted_at, era=era, trace=trace)
+        if event.HasField("committed"):
+            self._answered(call, begun)
+            return self._note(event.committed, self._embedded.address, now)
+        if event.failure.reason in (pb.CONFLICT, pb.READ_CONFLICT):
+            self._took(call, begun)
+            raise RequestRefused(event.failure)
+        seconds = self._again(call, event, self.commit_timeout, begun)
+        try:
+            return self._commit(transaction_id, body, voted_at, era, trace, seconds)
         except ClusterError as error:
-            if may_be_done:
+            if event is _UNANSWERED or event.failure.reason in UNSURE:  # the first attempt may have succeeded
                 raise once_sent(error, transaction_id, body, era) from error
             raise
+
+    def _again(self, call: str, answer: pb.Event, seconds: float, begun: float) -> float:
+        """Counts a first attempt that has failed. Returns how many of the call's `seconds` are left for others."""
+        self.metrics.retry(call)
+        if answer.failure.reason in TOO_MUCH:
+            self.metrics.count_refusal(answer.failure.reason)
+        return max(seconds / 2, seconds - (time.perf_counter() - begun))
 
     def _commit_at_once(self, call: str, identity: bytes, body: Body) -> pb.Event | None:
         """A "finish" or a "commit" in this thread. None: nothing was done. OSError: there is no answer."""
@@ -113,7 +123,7 @@ class EmbeddedCluster(Cluster):
         request.id, asked.transaction_id, asked.known = 1, identity, self.feed.newest
         if call == "commit":
             asked.transaction = body
-        return self._lines.lead(call, request, min(self.commit_timeout / 2, ALONE_SECONDS))
+        return self._lines.lead(call, request, _first_part(self.commit_timeout))
 
     def _answered(self, call: str, begun: float) -> None:
         """As `_took`, of a vote or a commit that went the short way. Many at once take a tenth of the time."""
@@ -181,3 +191,8 @@ class EmbeddedCluster(Cluster):
             return waiter.wait(patience)
         finally:
             self._replicas.waiting.discard(waiter)
+
+
+def _first_part(seconds: float) -> float:
+    """Of a call's time: for its first attempt, as in `policy.lead`."""
+    return min(seconds / 2, ALONE_SECONDS)

@@ -343,7 +343,9 @@ class ClientStorage(
         """Waits until lastTransaction() is no older than any commit that was acknowledged before the call."""
         with as_zodb():
             cluster = self.cluster
+            gatherings = cluster.feed.gatherings
             cluster.feed.wait_for(cluster.read_point_here() or cluster.read_point(), self.delivery_timeout)
+            self._heeded = gatherings
 
     @property
     def wanted(self) -> int:

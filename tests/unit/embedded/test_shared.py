@@ -94,6 +94,24 @@ def test_no_transaction_begins_with_what_is_known_while_the_one_that_serves_is_a
             assert db.run(lambda connection: connection.root["n"].n) == 2
 
 
+def test_a_commit_that_the_one_that_serves_does_not_answer_takes_its_time_once(
+    place: str, wait_for: Wait, monkeypatch: Any
+) -> None:
+    with sharing(place, "from raftstorage.node.embedded import handover; handover.VISIT_SECONDS = 600") as other:
+        assert other.ask("count n") == "1"
+        with open_database(place, commit_timeout=1) as db:
+            cluster, given = db.storage.cluster, []
+            wait_for(lambda: db.run(lambda connection: None) or cluster._lines._free, "a line")
+            flow = cluster._replicas.commit
+            monkeypatch.setattr(cluster._replicas, "commit", lambda *call: given.append(call[3]) or flow(*call))
+            with pytest.raises(CommitOutcomeUnknown), db.transaction() as connection:
+                connection.root["n"].n += 1
+                other.process.send_signal(signal.SIGSTOP)
+                os.waitpid(other.process.pid, os.WUNTRACED)
+            other.process.send_signal(signal.SIGCONT)
+            assert given == [pytest.approx(0.5, abs=0.05)], "the other half has gone by on the line"
+
+
 def test_where_there_can_be_no_socket_the_second_process_hears_how_to_share(place: str, monkeypatch: Any) -> None:
     monkeypatch.setattr(handover, "FIND_SECONDS", 0.1)
     directory(place).mkdir()
