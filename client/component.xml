@@ -65,7 +65,8 @@
       <description>
         snapshot: a transaction begins with what this client has heard of. linearizable: its begin asks the cluster,
         and it sees every commit that was acknowledged before, as with ZEO's server-sync. latest: the same, but while
-        no leader answers it begins with what is known, after half a second at most. snapshot by default.
+        no leader answers it begins with what is known, after half a second at most. By default snapshot on a
+        cluster, and latest in an embedded database.
       </description>
     </key>
 

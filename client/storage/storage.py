@@ -98,7 +98,7 @@ class ClientStorage(
     - `consistency`: with "snapshot", a transaction sees what this client has received. With "latest" it asks the
       cluster at its begin, and sees every commit that was acknowledged before; while no leader answers it begins
       with what is known, after half a second at most. With "linearizable" it waits for a leader, and in
-      an embedded database with "latest", too.
+      an embedded database with "latest", too. None: "snapshot" on a cluster, "latest" in an embedded database.
     - `pack_gc`: whether pack() removes objects without references if its caller does not say. None: unless other
       databases may refer to them.
     - `cache_size`: bytes of memory for records, for all connections together.
@@ -138,7 +138,7 @@ class ClientStorage(
         wait: bool = True,
         wait_timeout: float = 30.0,
         commit_timeout: float = 60.0,
-        consistency: Literal["snapshot", "latest", "linearizable"] = "snapshot",
+        consistency: Literal["snapshot", "latest", "linearizable"] | None = None,
         pack_gc: bool | None = None,
         cache_size: int = DEFAULT_BYTES,
         cache_path: str | os.PathLike[str] | None = None,
@@ -159,7 +159,7 @@ class ClientStorage(
         name: str | None = None,
         registry: CollectorRegistry | None = None,
     ) -> None:
-        if consistency not in CONSISTENCIES:
+        if consistency not in (*CONSISTENCIES, None):
             raise ValueError(f"consistency must be one of {', '.join(CONSISTENCIES)}, not {consistency!r}")
         if not isinstance(read_ahead, int) or read_ahead < 0:
             raise ValueError(f"read_ahead must be a number of objects, 0 or more, not {read_ahead!r}")
@@ -206,7 +206,8 @@ class ClientStorage(
         self._read_only = read_only
         self._read_only_because: tuple[str, ...] = ()
         # A directory has no other copy to go on with, and a file's users expect no stale read.
-        self._consistency = "linearizable" if kind is not Cluster and consistency == "latest" else consistency
+        is_fresh = kind is not Cluster and consistency != "snapshot"
+        self._consistency = "linearizable" if is_fresh else consistency or "snapshot"
         self._wrapper: Any = None
         self._is_checked = False  # whether `refuse_same_cluster` has found this storage's database
         self._lock = threading.RLock()  # not used here: a DemoStorage takes that of the storage below it

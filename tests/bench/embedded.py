@@ -240,11 +240,11 @@ def main(
             with shared(places["shared"]):
                 compare("shared: walk, objects a second, open()", makers, partial(walk, True, objects))
                 compare("shared: walk, objects a second, ZODB.DB", makers, partial(walk, False, objects))
-            for name, kind, consistency in (("open()", Transacting, "latest"), ("ZODB.DB", Side, "snapshot")):
+            for name, kind in (("open()", Transacting), ("ZODB.DB", Side)):
                 with (
-                    shared(next(folders), consistency=consistency) as second,
+                    shared(next(folders)) as second,
                     closing(kind(second)) as one,
-                    closing(kind(embedded(next(folders), consistency=consistency))) as lone,
+                    closing(kind(embedded(next(folders)))) as lone,
                 ):
                     measure = partial(per_second, "commit", seconds)
                     compare(f"shared: commits a second, {name}", {"shared": one, "lone": lone}, measure)
