@@ -8,12 +8,14 @@ is atomic by itself. (With several, `atomic_flush` covers the automatic flushes 
 from __future__ import annotations
 
 import atexit
+import ctypes
 import errno
 import os
 import resource
 import shutil
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -134,7 +136,8 @@ class RocksStore:
             table = table_bytes(shutil.disk_usage(directory if directory.exists() else directory.parent).total)
             options = _options(cache_bytes, table)
             # Named, or those of the day when the database was made would count.
-            self._db = rocksdict.Rdict(str(directory), options, column_families={"default": options})
+            self._db = rocksdict.Rdict(_name(directory), options, column_families={"default": options})
+            self._folder = directory.stat()  # RocksDB keeps it open, so that no other one gets its inode
         except Exception as error:
             database_closed()
             # RocksDB begins new files whenever it is opened. Without room for them nothing is damaged.
@@ -144,7 +147,7 @@ class RocksStore:
         self.kept = LinkedFiles(directory)
         self._directory = directory
         self._table_bytes = table
-        self._closed = False
+        self._closed = self._is_left = False
         self._unlooked = _LOOK_BYTES  # bytes written since `congested` has looked
         self._flushing = threading.Lock()
         self._reclaiming = threading.Lock()
@@ -318,6 +321,8 @@ class RocksStore:
 
     def flush(self) -> None:
         """Durable when it returns."""
+        if self._is_replaced():
+            raise EngineWriteError(f"{self._directory} was replaced while the database was open")
         with self._flushing, _doing("flush", EngineWriteError):
             self._db.flush(True)
         self._cursors = []  # they keep in memory what was written
@@ -345,6 +350,8 @@ class RocksStore:
     def close(self) -> None:
         """The folder may be opened again afterwards."""
         self._cursors = []  # they keep the database open
+        if self._leave_if_replaced():
+            return
         # RocksDB may have to write what is in memory.
         with self._reclaiming, self._flushing, _doing("close", EngineWriteError):
             self._db.close()
@@ -352,9 +359,32 @@ class RocksStore:
                 self._closed = True
                 database_closed()
 
+    def _is_replaced(self) -> bool:
+        """Whether another folder stands where this one was."""
+        try:
+            return not os.path.samestat(self._directory.stat(), self._folder)
+        except OSError:
+            return False
+
+    def _leave_if_replaced(self) -> bool:
+        """Then the database is never closed, also not at the interpreter's end: RocksDB goes by the folder's name,
+        and would write its files there and remove those that it does not know. The log has what is not written."""
+        if not self._closed and self._is_replaced():
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._db))
+            self._closed = self._is_left = True
+            _left[self._directory] += 1
+        return self._is_left
+
 
 #: Of this process.
 _stores: WeakSet[RocksStore] = WeakSet()
+#: By folder, how many were left open there.
+_left: Counter[Path] = Counter()
+
+
+def _name(directory: Path) -> str:
+    """RocksDB refuses a name under which this process has a database open."""
+    return str(directory) + "/." * _left[directory]
 
 
 def _let_end() -> None:
