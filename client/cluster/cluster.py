@@ -12,7 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -40,7 +40,7 @@ from ..flows.refusals import once_sent, unreached
 from .addresses import parse_addresses
 from .client_metrics import Metrics
 from .commit_spans import Tracing
-from .embedded import Embedded, embedded_directory
+from .embedded import LEAVE, Embedded, embedded_directory
 from .embedded_replica import LocalReplicas, Revision
 from .feed import Feed
 from .introduction import introduction
@@ -63,6 +63,7 @@ LEVEL_SECONDS = 5.0  # for members to agree on a feature level
 DELIVERY_SECONDS = 60.0  # for the invalidations of a committed transaction to be delivered
 TELL_SECONDS = 1.0  # interval at which the cache's counts are copied to the metrics, while there are calls
 YIELD_SECONDS = 1.0  # for the loop to take up a call, which may have stopped meanwhile
+LEAVE_SECONDS = 1.0  # for the process that serves a directory to say whether it ends with this client
 _LOADS = frozenset({"load_before", "load_serial"})
 
 
@@ -253,15 +254,25 @@ class Cluster:
         use = LoopUse()
         try:
             self.feed.close()
-            self._closed = True
-            for task in run_in_loop(self._replicas.stop):
-                asyncio.run_coroutine_threadsafe(task, self._loop).result(10.0)
+            with self._leaving():
+                self._closed = True
+                for task in run_in_loop(self._replicas.stop):
+                    asyncio.run_coroutine_threadsafe(task, self._loop).result(10.0)
             if self._embedded is not None:
                 self._embedded.close()
         finally:
             if self._use is not None:
                 self._use.end()
             use.end()
+
+    def _leaving(self) -> AbstractContextManager[None]:
+        """Around the end of the streams: the last client of a shared directory waits for the one that serves."""
+        if self._embedded is not None and not (self._closed or self.reads_here):
+            with suppress(TimeoutError):
+                answer = self.post(self._embedded.address, LEAVE).wait(LEAVE_SECONDS)
+                if answer is not None and answer.left.ends:
+                    return self._embedded.outlasting()
+        return nullcontext()
 
     def put_off(self, work: Callable[[], object]) -> bool:
         """Calls `work` at the end of the commit that this thread makes in a node of this process; False: it makes

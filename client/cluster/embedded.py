@@ -6,14 +6,17 @@ import asyncio
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.net.channels import SOCKET, UNIX
 
 from ..flows.cluster_errors import DirectoryInUse, EmbeddedError
+from ..flows.policy import Call
 from .embedded_replica import Service
 from .loop import shared_loop
 
@@ -22,6 +25,9 @@ log = logging.getLogger(__name__)
 SCHEME = "embedded:"
 #: After the node in this process has ended itself, as on a full disk, another one is begun no sooner.
 PAUSE_SECONDS = 2.0
+#: For the process that serves to close the database behind its last client.
+END_SECONDS = 5.0
+LEAVE = Call("leave", pb.Leave())
 #: Written as a URI: `//./data`, or `./data?name=value`.
 _URI = re.compile(r"//(?!/)|.*\?\w+=")
 
@@ -66,6 +72,15 @@ def _node() -> Any:
     return application_node
 
 
+def _identity(socket: Path) -> tuple[int, int] | None:
+    """The next one may get its inode. None: there is none."""
+    try:
+        found = socket.stat()
+    except OSError:
+        return None
+    return found.st_ino, found.st_ctime_ns
+
+
 class Embedded:
     """One storage's use of `directory`: through the node in this process, or through the socket of the process
     that has it. `failed` is called in the client's loop when the node in this process ends itself; `find` has
@@ -106,6 +121,16 @@ class Embedded:
     def close(self) -> None:
         """The process's last one stops the node: all is on disk, and others may have the directory. OSError."""
         asyncio.run_coroutine_threadsafe(self._leave(), shared_loop()).result()
+
+    @contextmanager
+    def outlasting(self) -> Iterator[None]:
+        """Around the end of the last session of a process that serves. Returns when that has written all, so that
+        the directory may be copied or removed."""
+        socket = Path(self._socket.removeprefix(UNIX))
+        its, until = _identity(socket), time.monotonic() + END_SECONDS
+        yield
+        while its is not None and _identity(socket) == its and time.monotonic() < until:
+            time.sleep(0.002)  # nothing tells when a file goes
 
     async def find(self) -> Service | str:
         """The node in this process if that has the directory, or the address of the process that does.

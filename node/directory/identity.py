@@ -100,6 +100,8 @@ class NodeDirectory:
 
     def __init__(self, path: Path, lock: int) -> None:
         self.path = path
+        #: Where the log and the database are opened.
+        self.within = path
         self.log = path / "log"
         self.snapshots = path / "snapshots"
         self.incoming = path / "incoming"
@@ -168,6 +170,14 @@ class NodeDirectory:
             kept = False
         if not kept:
             raise DirectoryError(f"{self.path} was moved or removed, or its lock, while this node was using it")
+
+    def enter(self) -> None:
+        """For a process that has no other work: the log and the database are named from its working directory, and
+        so stay these when another directory takes this one's place. DirectoryError, OSError: as `check`."""
+        os.chdir(self.path)
+        self.check()
+        self.within = Path()
+        self.log = self.within / "log"
 
     def write(self, found: NodeMetadata) -> None:
         """Makes `found` what the directory says of itself, durably. DirectoryError."""

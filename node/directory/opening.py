@@ -65,7 +65,7 @@ def opened(
             directory.log, segment_bytes=segment, least_bytes=least_segment, cache_bytes=log_cache_bytes
         )
         close.callback(wal.close)
-        engine = RocksEngine(directory.path / installed.name, cache_bytes=cache_bytes)
+        engine = RocksEngine(directory.within / installed.name, cache_bytes=cache_bytes)
         close.callback(engine.close)
         close.callback(lambda: _end(wal, engine, shorten()) if flush() else None)
         engine.entry_files = wal

@@ -110,7 +110,8 @@ class _Nobody:
 
 class EmbeddedNode:
     """The node on one directory. Used from one loop; `failed(error)` is called there when it has ended itself.
-    `exclusive`: other processes' storages are turned away. `patience`: seconds that it waits for the lock."""
+    `exclusive`: other processes' storages are turned away. `patience`: seconds that it waits for the lock.
+    `enters`: see `NodeDirectory.enter`."""
 
     def __init__(
         self,
@@ -120,8 +121,10 @@ class EmbeddedNode:
         *,
         exclusive: bool = False,
         patience: float = 0.0,
+        enters: bool = False,
     ) -> None:
         self.path = path
+        self._enters = enters
         self.limits = limits
         self.exclusive = exclusive
         self._patience = patience
@@ -250,6 +253,8 @@ class EmbeddedNode:
                 raise DirectoryError(f"there is no database in {self.path}")
             self.directory = directory = NodeDirectory.open(self.path, self._patience)
             files.callback(self.close_directory)
+            if self._enters:
+                directory.enter()
             self._listen()
             files.callback(self._remove_socket)
             if directory.found is None and not create:

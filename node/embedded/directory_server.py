@@ -2,7 +2,7 @@
 
 `python -m raftstorage.node.embedded DIR HOW RECORD TRANSACTION`, the last two in bytes, at most. One of the others
 starts it (`server_start.py`). It takes the directory's lock, serves on the socket there, and ends after its last
-client. Its standard output says WAITS, then nothing if it serves, or why it does not.
+client. Its standard output says WAITS, then nothing if it or another process serves, or why none does.
 
 `HOW` "next": it waits for another process to give the directory back, and nobody else is to take it then; "found":
 it is to be free; "create": a new database may be made, too.
@@ -18,7 +18,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from raftstorage.node.embedded.application_node import LIMITS, EmbeddedNode
+from raftstorage.node.embedded.application_node import LIMITS, EmbeddedNode, InUse
 from raftstorage.node.embedded.handover import until_needless
 from raftstorage.node.embedded.lingering import Lingering
 from raftstorage.node.embedded.owner import become_owner
@@ -28,8 +28,8 @@ from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto.system.heap import keep_freed_memory
 from raftstorage.proto.system.loops import new_event_loop
 
-#: How long it waits for the lock.
-LOCK_SECONDS = 5.0
+#: How long it waits for the lock: that another process is to give back, and that is to be free.
+LOCK_SECONDS, FREE_SECONDS = 5.0, 1.0
 #: Another process looks for a moment whether a server is coming.
 TURN_SECONDS = 1.0
 
@@ -51,16 +51,21 @@ def main(arguments: Sequence[str]) -> None:
 
 async def _serve(path: Path, how: str, limits: SessionLimits) -> None:
     over = asyncio.Event()
-    node = EmbeddedNode(path, lambda error: over.set(), limits, patience=LOCK_SECONDS)
+    patience = LOCK_SECONDS if how == "next" else FREE_SECONDS
+    node = EmbeddedNode(path, lambda error: over.set(), limits, patience=patience, enters=True)
     with turn(path, TURN_SECONDS) if how == "next" else nullcontext(True) as free:
         _say(WAITS)
         if not free:  # another one waits already, which a process has started that was killed
             return
-        await node.start(create=how == "create")
+        try:
+            await node.start(create=how == "create")
+        except InUse:  # another process was quicker, and is asked for calls next
+            return
     try:
         if not node.is_reachable:
             raise OSError(f"no other process can reach {path}: there can be no socket in it")
         node.service().lingering = Lingering()
+        node.service().guests.when_left = over.set
         _fall_silent()
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, over.set)
         ends = [asyncio.create_task(over.wait()), asyncio.create_task(until_needless(node.service().guests))]

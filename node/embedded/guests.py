@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -21,6 +21,10 @@ class Guests:
         #: Those of processes that could have the directory themselves.
         self._able: WeakSet[ClientSession] = WeakSet()
         self._changed = asyncio.Event()
+        self._leaving: WeakSet[ClientSession] = WeakSet()
+        self._last: ClientSession | None = None
+        #: Ends a process that only serves. It is called when the session ends that was told that it is the last.
+        self.when_left: Callable[[], object] | None = None
         self.time = asyncio.get_running_loop().time
 
     def count(self) -> int:
@@ -43,8 +47,17 @@ class Guests:
             self._able.add(session)
         self.changed()
 
+    def leaves(self, session: ClientSession) -> bool:
+        """See Leave. Whether this process ends with it."""
+        self._leaving.add(session)
+        if self.when_left is not None and all(each in self._leaving for each in self._sessions):
+            self._last = self._last or session
+        return self._last is not None
+
     def changed(self) -> None:
         """A session came, or went."""
+        if self.when_left is not None and self._last is not None and self._last not in self._sessions:
+            self.when_left()
         self._changed.set()
 
     async def news(self, seconds: float = math.inf) -> None:

@@ -22,7 +22,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.metrics import NodeMetrics
 from raftstorage.node.service.pieces import Sending
-from raftstorage.node.service.replies import count_commit
+from raftstorage.node.service.replies import Answer, count_commit
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.sessions import StorageService
 from raftstorage.node.service.validation import SessionLimits, parse_transaction
@@ -138,6 +138,7 @@ class LocalService(StorageService):
         self._gathering = Gathering(self._sessions)
         self._writer: ClientSession | None = None  # of the latest vote or commit that came as a request
         self._putting: set[asyncio.Task[None]] = set()
+        self._requests = {**self._requests, "leave": self._leave_asked}
 
     def _others(self) -> int:
         return super()._others() + self.loads.count
@@ -177,6 +178,9 @@ class LocalService(StorageService):
         """Releases all of it that is not proposed."""
         if session in self._sessions:
             self._forget(session)
+
+    def _leave_asked(self, asked: pb.Leave, answer: Answer) -> None:
+        answer(pb.Event(left=pb.Left(ends=self.guests.leaves(answer.session))))
 
     def request(self, session: LocalSession, request: pb.Request) -> None:
         """An event with its id answers it."""

@@ -58,6 +58,11 @@ def _pack(node: Parts) -> Handler:
     return handle
 
 
+def _leave(asked: pb.Leave, answer: Answer) -> None:
+    """A node of a cluster stays."""
+    answer(pb.Event(left=pb.Left()))
+
+
 def _aborted() -> pb.Event:
     """Only a leader holds votes, so there is nothing to abort."""
     return pb.Event(aborted=pb.Aborted())
@@ -76,6 +81,7 @@ REQUESTS: Mapping[str, Kind[Parts]] = {
     "transaction_log": Kind(_reads(find.transaction_log), validation.check_transaction_log),
     "size": Kind(_reads(find.database_size)),
     "read_barrier": Kind(lambda node: node.barriers.ask, on_lines=True),
+    "leave": Kind(lambda node: _leave),
     "pack_progress": Kind(lambda node: node.packs.progress),
     "pack": Kind(_pack, validation.check_pack, not_leader),
     "subscribe": Kind(lambda node: node.copies.subscribe, validation.check_subscribe, not_leader),

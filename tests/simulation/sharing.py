@@ -13,7 +13,7 @@ import asyncio
 import inspect
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial, partialmethod
 from pathlib import Path
@@ -22,8 +22,10 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster.embedded import Embedded
+from raftstorage.client.cluster.embedded import LEAVE, Embedded
 from raftstorage.client.cluster.embedded_replica import LocalReplicas
+from raftstorage.client.flows import policy
+from raftstorage.client.flows.cluster_errors import ClusterError
 from raftstorage.node.directory.disk_space import DiskWatcher
 from raftstorage.node.embedded import application_node, directory_server
 from raftstorage.node.embedded.application_node import InUse
@@ -34,12 +36,13 @@ from raftstorage.node.service.replies import Answer, Handler
 from raftstorage.node.service.sessions import StorageService
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
 
 from tests.simulation.around import Uneven
 from tests.simulation.blobs import Ledger
 from tests.simulation.checks import Broken, check_all
 from tests.simulation.choices import Objects
-from tests.simulation.client import SimClient
+from tests.simulation.client import Refused, SimClient
 from tests.simulation.command_line import run_seeds
 from tests.simulation.history import History
 from tests.simulation.mutants_of_sharing import MUTANTS
@@ -167,6 +170,7 @@ class SimEmbeddedNode:
         *,
         exclusive: bool = False,
         patience: float = 0.0,
+        enters: bool = False,
     ) -> None:
         self.sharing = Sharing.runs
         self.process = self.sharing.processes[path]
@@ -396,6 +400,9 @@ class Sharing:
         assert process.client is not None and process.embedded is not None
         if process.task is not None:
             process.task.cancel()
+        if process.client.replicas.table.connected():  # as `Cluster.close`
+            with suppress(ClusterError, Refused):
+                await process.client.flow(policy.read(process.client.context, LEAVE, Z64, 1.0), reading=True)
         for end in process.client.replicas.stop():
             await end
         await process.embedded._leave()

@@ -68,6 +68,8 @@ def main() -> None:
                     connection.root[name].n += 1
                     n = connection.root[name].n
                 print(n, flush=True)
+            case ["names"]:
+                print(*db.run(lambda connection: sorted(connection.root)), flush=True)
             case ["here"]:
                 print(db.storage.cluster.reads_here, flush=True)
             case ["timers"]:

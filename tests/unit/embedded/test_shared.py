@@ -9,15 +9,25 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.client import ClientDisconnected, CommitOutcomeUnknown, DirectoryInUse, EmbeddedError
+import ZODB
+from raftstorage.client import (
+    ClientDisconnected,
+    ClientStorage,
+    CommitOutcomeUnknown,
+    DirectoryInUse,
+    EmbeddedError,
+)
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import embedded_cluster
 from raftstorage.node.directory.holder import holder, shown
 from raftstorage.node.embedded import handover
+from raftstorage.node.embedded.application_node import LIMITS
+from raftstorage.node.embedded.server_start import start_now
 
 from tests.unit.embedded.embedding import directory
 from tests.unit.embedded.sharer import Count, sharing
@@ -77,6 +87,14 @@ def test_a_process_that_does_not_answer_is_named(place: str, monkeypatch: Any) -
         os.waitpid(other.process.pid, os.WUNTRACED)  # its threads may go on for a moment, and answer
         with pytest.raises(DirectoryInUse, match=rf"{other.process.pid} \(.*python.*\).*, which does not answer"):
             open_database(place)
+
+
+def test_zodb_sees_at_a_begin_what_another_process_has_just_committed(place: str) -> None:
+    with sharing(place) as other, closing(ZODB.DB(ClientStorage(place))) as db:
+        for n in range(1, 200):
+            assert other.ask("count n") == str(n)
+            with db.transaction() as connection:
+                assert connection.root()["n"].n == n
 
 
 def test_no_transaction_begins_with_what_is_known_while_the_one_that_serves_is_away(place: str) -> None:
@@ -175,6 +193,14 @@ def test_a_forked_child_opens_it_and_goes_on_without_its_parent(place: str) -> N
     command, here = [sys.executable, "-c", FORKS, place], Path(__file__).parents[3]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, cwd=here)
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, "3\n"), done.stderr
+
+
+def test_a_server_that_finds_another_process_quicker_is_no_error(place: str) -> None:
+    """As when workers begin together: the one that has started it asks that process next."""
+    with sharing(place) as other:
+        assert other.ask("count n") == "1"
+        assert start_now(directory(place), LIMITS, create=True) == ""
+        assert owner(place) == other.process.pid
 
 
 def test_under_uwsgi_another_process_serves_from_the_beginning(place: str) -> None:
