@@ -308,8 +308,13 @@ class ReadAhead:
         most = min(walk.window, most)
         oids = self._next(walk, most)
         if oids:
-            call = pb.LoadMany(oids=oids, before=walk.before, follow=most, into=walk.into)
+            # A node on this machine takes the processor from the application for a moment with each trip.
+            follow = 2 * most if walk.window == MOST and self._is_long(walk) else most
+            call = pb.LoadMany(oids=oids, before=walk.before, follow=follow, into=walk.into)
             walk.latest = self._send(call, walk, yields=yields)
+
+    def _is_long(self, walk: _Walk | None) -> bool:
+        return walk is not None and walk.brought >= _LONG_WALK and self._cluster.is_near
 
     def _next(self, walk: _Walk, most: int) -> list[bytes]:
         """The next objects to ask for."""
@@ -372,7 +377,7 @@ class ReadAhead:
         many.at_least = as_of = preceding(many.before)
         many.in_columns = True
         era = self._cluster.feed.accepted_era
-        is_long = walk is not None and walk.brought >= _LONG_WALK and self._cluster.is_near
+        is_long = self._is_long(walk)
 
         def arrived(event: pb.Event | None) -> None:
             trip.arriving = True

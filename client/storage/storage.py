@@ -104,6 +104,7 @@ class ClientStorage(
     - `cache_size`: bytes of memory for records, for all connections together.
     - `cache_path`: a file that keeps the cache for the next process. One process at a time can use it.
     - `read_ahead`: objects that are brought along, at most, when it shows which ones will be loaded next. 0: none.
+      From 1,000 on, a long walk through a shared directory brings up to 2,000.
     - `zone`: where this process runs, as the nodes' --zone names it: it reads from nodes there while there are
       any. Without it the environment variable RAFTSTORAGE_ZONE may name one.
     - `blob_dir`: a directory for blobs; without it they are Unsupported. It is a cache that several processes may
