@@ -321,9 +321,9 @@ class RocksStore:
 
     def flush(self) -> None:
         """Durable when it returns."""
-        if self._is_replaced():
-            raise EngineWriteError(f"{self._directory} was replaced while the database was open")
         with self._flushing, _doing("flush", EngineWriteError):
+            if self._is_replaced():
+                raise OSError(f"{self._directory} was replaced while it was open")
             self._db.flush(True)
         self._cursors = []  # they keep in memory what was written
 
