@@ -177,6 +177,10 @@ class Cluster:
         """The latest Welcome, which has the cluster's limits."""
         return self._replicas.limits
 
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
     def reaches(self, level: int) -> bool:
         """Whether all members support feature `level`. Waits for a new cluster, whose level is still rising."""
         return self.limits.level >= level or (

@@ -45,7 +45,7 @@ def test_open_asks_for_the_latest_unless_told_otherwise(
 
 
 def test_a_storage_that_is_open_keeps_its_own(tmp_path: Path) -> None:
-    with client.open(ClientStorage(f"embedded:{tmp_path}/here")) as db:
+    with client.open(ClientStorage(f"embedded:{tmp_path}/here", consistency="snapshot")) as db:
         assert db.storage._consistency == "snapshot"
     client.open(MappingStorage()).close()
 
