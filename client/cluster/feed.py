@@ -177,6 +177,7 @@ class Feed:
                         self.on_change(changed, oids)
                         if changed == tid:
                             own = None
+                        self.last = max(self.last, changed)
                     self._queue.popleft()  # only now: after an exception it is delivered again
                 if own is not None and tid > self.last:  # no stream has brought it yet
                     self.on_change(tid, tuple(own))
@@ -237,8 +238,8 @@ class Feed:
                 self._wake.set()
                 raise
             self._failures = 0
-            self._queue.popleft()
             self.last = max(self.last, tid)
+            self._queue.popleft()  # only now: after an exception nothing else would move `last`
             moved = True
         if self._waiters and (moved or self._held_tid is not None):
             self._moved.notify_all()

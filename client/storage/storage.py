@@ -326,6 +326,8 @@ class ClientStorage(
         """Updates lastTransaction(): to what has arrived, or to the cluster's, as `consistency` has it."""
         with as_zodb():
             self._begun_in.era = self.cluster.feed.era
+            if self.cluster.is_closed:  # a connection that was left open hears of each begin in its thread
+                return
             if force and self._consistency == "linearizable":
                 self.hear_all()
             else:
@@ -447,6 +449,10 @@ class ClientStorage(
             raise POSException.StorageTransactionError("tpc_finish without tpc_vote, or for another transaction")
         try:
             return phase.finish(func)
+        except BaseException as error:
+            if not isinstance(error, CommitOutcomeUnknown):
+                phase.abort()  # others may want the objects
+            raise
         finally:
             self._end()
 

@@ -19,7 +19,6 @@ from ..flows.refusals import once_sent
 from ..zodb import POSException
 from ..zodb.pickles import dumps
 from .errors import (
-    CommitOutcomeUnknown,
     InvalidRequest,
     as_zodb,
     conflict,
@@ -375,7 +374,7 @@ class Voted:
     def finish(self, callback: Callable[[bytes], object]) -> bytes:
         """Commits, and returns the tid. `callback(tid)` is called before any thread sees the changes.
         ConflictError: the reservation was lost in a failover, or has expired, and others have changed the objects.
-        CommitOutcomeUnknown."""
+        CommitOutcomeUnknown. After any other error the caller is to abort it."""
         storage, records = self.storage, self._begun.records
         feed = storage.cluster.feed
         try:
@@ -387,10 +386,8 @@ class Voted:
                 feed.finish(tid, callback, storage.delivery_timeout)
             except ClusterError as error:
                 raise in_zodb(once_sent(error, self.transaction_id, self._body, self._begun.era)) from error
-        except BaseException as error:
+        except BaseException:
             feed.release()
-            if not isinstance(error, CommitOutcomeUnknown):
-                self.abort()  # others may want the objects
             raise
         caches = type(records) is dict and not storage.cluster.reads_here  # others would fill the cache
         for record in records.values() if caches else ():

@@ -6,13 +6,19 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
+
+import pytest
+
+from tests.unit.embedded.sharer import sharing
 
 COMMITS = 60
 #: Another thread raises an exception in this one, at a random moment of each commit: the interpreter has it come
-#: behind a call, as that of a signal's handler. Prints how many commits were there nevertheless.
+#: behind a call, as that of a signal's handler. Prints how many commits were there nevertheless, and of
+#: how many.
 PROGRAM = """
-import ctypes, faulthandler, random, sys, threading, time
+import ctypes, faulthandler, itertools, random, sys, threading, time
 import transaction, ZODB
 from raftstorage.client import ClientStorage
 
@@ -29,21 +35,21 @@ root["left"] = root["right"] = root["other"] = took = 0
 manager.commit()
 
 def hit():
-    for _ in range(commits):
+    while True:
         begins.acquire()
         time.sleep(rng.random() * took)
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(me), ctypes.py_object(Hit))
 
 threading.Thread(target=hit, daemon=True).start()
 there = 0
-for number in range(1, commits + 1):
+for number in itertools.count(1):
     root["left"], root["right"] = number, -number
     try:
         begun = time.perf_counter()
         begins.release()
         manager.commit()
         took = time.perf_counter() - begun
-        while True:
+        while time.perf_counter() < begun + 5:  # a weak reference's callback may swallow it
             time.sleep(0)
     except Hit:
         manager.abort()
@@ -52,8 +58,10 @@ for number in range(1, commits + 1):
             assert root["left"] == -root["right"] and root["left"] in (number, root["other"]), (number, dict(root))
             there += root["left"] == number
             root["other"] = root["left"]
+    if number >= commits and 0 < there < number:  # on a busy machine most hits come late
+        break
 db.close()
-print(there)
+print(there, number)
 """
 
 
@@ -64,4 +72,56 @@ def test_the_database_goes_on(tmp_path: Path, rng: random.Random) -> None:
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert 0 < int(done.stdout) < COMMITS
+    there, hit = map(int, done.stdout.split())
+    assert 0 < there < hit >= COMMITS
+
+
+#: As PROGRAM, with a profile function that raises at each call of a commit in turn. Prints how many there are.
+AT_EACH_CALL = """
+import itertools, logging, sys
+import transaction, ZODB
+from raftstorage.client import ClientStorage
+
+class Hit(BaseException): ...
+
+def hit(frame, event, _):
+    global left
+    if event in ("call", "c_return") and "raftstorage" in frame.f_code.co_filename:
+        left -= 1
+        if not left:
+            raise Hit
+
+logging.disable()
+db = ZODB.DB(ClientStorage(sys.argv[1], wait_timeout=10))  # less than a lease
+db.storage.delivery_timeout = 10
+manager = transaction.TransactionManager()
+root = db.open(manager).root()
+root["left"] = root["right"] = root["other"] = 0
+for number in itertools.count(1):
+    for again in range(3):  # the last ones take the short way
+        root["again"] = again
+        manager.commit()
+    root["left"], root["right"], left = number, -number, number
+    try:
+        sys.setprofile(hit)
+        manager.commit()
+        sys.setprofile(None)
+        break
+    except Hit:
+        manager.abort()
+    for attempt in manager.attempts(10):
+        with attempt:
+            assert root["left"] == -root["right"] and root["left"] in (number, root["other"]), (number, dict(root))
+            root["other"] = root["left"]
+db.close()
+print(number)
+"""
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["lone", "shared"])
+def test_nothing_waits_for_a_commit_that_was_hit_at_any_call(place: str, shared: bool) -> None:
+    with sharing(place, "import sys; sys.modules['uwsgi'] = sys") if shared else nullcontext() as other:
+        assert other is None or other.ask("here") == "False"
+        done = subprocess.run([sys.executable, "-c", AT_EACH_CALL, place], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) > 100

@@ -32,8 +32,9 @@ def commit(place, closed_at):
         nonlocal lines
         if not any(part in frame.f_code.co_filename for part in ("raftstorage", "threading", "concurrent")):
             return None
-        # A handler runs behind a call. Where a `with` is left there is none, and its lock would be kept.
-        if event == "line" and not getline(frame.f_code.co_filename, frame.f_lineno).lstrip().startswith("with "):
+        # A handler runs behind a call. There is none where a `with` is left, or a `try` or a `finally` begins.
+        above, text = (getline(frame.f_code.co_filename, frame.f_lineno - up).lstrip() for up in (1, 0))
+        if event == "line" and not (text.startswith(("with ", "try:")) or above.startswith("finally:")):
             lines += 1
             if lines == closed_at:
                 sys.settrace(None)
