@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
+from raftstorage.client.cluster.lines import Lines
+from raftstorage.client.cluster.replica_stream import Connection
 from raftstorage.client.cluster.replicas import Replicas
 from raftstorage.client.flows.cluster_errors import RequestRefused
 from raftstorage.client.flows.policy import vote
@@ -89,6 +91,26 @@ def test_commits_are_done_at_once_unless_several_writers_could_share_a_sync(
     for number in range(50):
         guests[number % writers].cluster.commit(os.urandom(16), body())
     assert len(proposed) < 10 if writers == 1 else len(proposed) == 50
+
+
+def test_on_a_stream_the_answer_to_a_commit_comes_behind_its_change(
+    guest: ClientStorage, proposed: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receive, told, overtaken = Connection._receive, set[bytes](), []
+
+    def noted(connection: Connection, event: pb.Event) -> None:
+        if connection in guest.cluster._replicas.connections.values():
+            told.update(each.tid for each in event.invalidations.transactions)
+            if event.HasField("committed"):
+                overtaken.append(event.committed.tid not in told)
+        receive(connection, event)
+
+    monkeypatch.setattr(Connection, "_receive", noted)
+    monkeypatch.setattr(Lines, "send", lambda *_: None)
+    for _ in range(30):
+        guest.cluster.commit(os.urandom(16), body())
+    assert overtaken == [False] * 30
+    assert len(proposed) < 10, "most have gone the short way"
 
 
 def test_a_commit_that_is_sent_again_is_done_once(guest: ClientStorage) -> None:
