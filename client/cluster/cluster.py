@@ -560,7 +560,7 @@ class Cluster:
     def _note(self, committed: pb.Committed, address: str, era: int) -> bytes:
         """Takes note of a commit that was sent to `address` in that era of the feed. Returns its tid."""
         tid = committed.tid
-        if self.votes_by_trip:  # a node in this process has told all its storages already
+        if self.votes_by_trip:  # else a node in this process has told all its storages already
             if committed.previous:
                 self.feed.committed(tid, committed.previous, era)
             if (leader := self._replicas.table.replicas.get(address)) is not None and leader.applied < tid:

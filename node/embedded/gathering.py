@@ -1,6 +1,6 @@
 """How other processes hear of one writer's commits.
 
-To wake an idle process for each commit would take the writer a tenth of its time, for each such process. So while
+To wake even one idle process for each commit would take the writer about a tenth of its time. So while
 commits follow closely on one another, an idle client hears of several at once. It is told so beforehand, and asks
 for the rest before it begins a transaction.
 """
