@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from http import HTTPStatus
+from itertools import count
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -156,12 +157,18 @@ class Bucket:
                     return
                 except self._obstore.exceptions.GenericError as error:
                     broken += 1
-                    if broken == LISTS or "response body" not in str(error):  # all else is tried again below
+                    if not _is_asked_again(error, broken):
                         raise
 
     def names(self) -> list[str]:
         with self._errors(""):
-            found = self._obstore.list_with_delimiter(self._store)
+            for broken in count(1):
+                try:
+                    found = self._obstore.list_with_delimiter(self._store)
+                    break
+                except self._obstore.exceptions.GenericError as error:
+                    if not _is_asked_again(error, broken):
+                        raise
         paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
         return [path.rstrip("/") for path in paths if path.strip("/")]  # some have a file for the folder itself
 
@@ -201,6 +208,11 @@ class _BucketWriter:
         with self._bucket._errors(self._name):
             self._file.write(data)
         self.written += len(data)
+
+
+def _is_asked_again(error: Exception, broken: int) -> bool:
+    """A list whose answer has broken off, `broken` times in a row. All else obstore tries again itself."""
+    return broken < LISTS and "response body" in str(error)
 
 
 def _status(text: str) -> int:

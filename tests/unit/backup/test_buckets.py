@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -64,9 +65,10 @@ def test_all_that_a_backup_does(bucket: str, tmp_path: Path) -> None:
 def test_troubles_that_pass(s3: ObjectStore, bucket: str, rng: random.Random, tmp_path: Path) -> None:
     source, place = f"embedded:{tmp_path}/data", f"{bucket}/site"
     met: list[Spoilt | None] = [None]
+    troubles = cycle(rng.sample(PASSING, len(PASSING)))
 
     def spoil(request: Request) -> Spoilt | None:
-        met.append(rng.choice(PASSING) if rng.random() < 0.3 and None in met[-2:] else None)
+        met.append(next(troubles) if rng.random() < 0.3 and None in met[-2:] else None)
         return met[-1]
 
     s3.spoil = spoil
@@ -79,6 +81,20 @@ def test_troubles_that_pass(s3: ObjectStore, bucket: str, rng: random.Random, tm
     assert set(met) == {None, *PASSING}
     with open_database(f"embedded:{tmp_path}/restored") as db:
         assert len(db.connect().root()) == 6
+
+
+def test_a_list_that_breaks_off_is_asked_for_again(s3: ObjectStore, bucket: str) -> None:
+    store = open_store(bucket)
+    store.create("folder/file", b"data")
+    coming: list[Spoilt] = []
+    s3.spoil = lambda request: coming.pop() if coming else None
+    coming += [Spoilt(given=20)] * 2
+    assert store.names() == ["folder"]
+    coming += [Spoilt(given=20)] * 2
+    assert [file.name for file in store.files("folder/")] == ["folder/file"]
+    coming += [Spoilt(given=20)] * buckets.LISTS
+    with pytest.raises(BackupError, match="the connection failed"):
+        store.names()
 
 
 def test_following_through_outages(
