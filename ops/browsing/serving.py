@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import threading
@@ -21,6 +22,8 @@ def serve(pages: Any, port: int, say: Callable[[str], object], *, opens: bool) -
     """`pages`: a WSGI application; `port` 0: a free one. CommandError: the port is taken."""
     import waitress
 
+    # waitress warns of each request that finds no idle thread, as a first one does while the threads start.
+    logging.getLogger("waitress.queue").setLevel(logging.ERROR)
     guarded = Guarded(pages)
     try:
         server = waitress.create_server(guarded, host=HERE, port=port, threads=_THREADS, ident=None)
