@@ -116,13 +116,15 @@ def records(cluster: LocalCluster, blobs: Path) -> list[Any]:
 
 
 def wait_until_equal(site: LocalCluster, here: LocalCluster, wait_for: Callable[..., Any]) -> None:
-    leader = site.leader(30)
-    last, packed = (getattr(site.status(leader), name) for name in ("last_tid", "packed"))
+    """On each node that runs. Also for the rest of a pack that has waited for the second site, and for its
+    garbage: until then the two sites are equal only for a moment."""
 
     def same() -> bool:
-        status = here.status(here.leader(30))
-        return (status.last_tid, status.packed) == (last, packed)
+        nodes = [each.status(i, 30) for each in (site, here) for i in each.members if each.is_running(i)]
+        packs = any(node.pack_wanted or node.pack_phase in ("marking", "collecting") for node in nodes)
+        return not packs and len({(node.last_tid, node.packed) for node in nodes}) == 1
 
+    site.leader(30)
     wait_for(same, "the second site to have all", 60)
 
 
