@@ -61,9 +61,8 @@ LIMITS = SessionLimits(max_record_bytes=RECORD_BYTES, max_transaction_bytes=TRAN
 APPLY_BYTES = 64 << 10
 #: Of the log's newest entries in memory: no follower asks for them, only what is to be applied in the next turns.
 LOG_CACHE_BYTES = 4 * MIB
-#: Of the database's tables in memory, at most: more than a node's, as the client keeps no records here. Above
-#: 89 MiB RocksDB's table of blocks is twice as large, and to make it takes up to a third of the time of opening.
-CACHE_BYTES = 88 * MIB
+#: Of the database's tables in memory, at most: more than a node's, as the client keeps no records here.
+CACHE_BYTES = 128 * MIB
 #: There are no members to be away: the log is kept for a second one that may come, and no longer.
 KEEP_BYTES, KEEP_SECONDS = 16 * MIB, 3600.0
 #: Of the log's first segment, and of the file that is for a start on a full disk: many a database stays small.

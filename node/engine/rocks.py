@@ -50,8 +50,6 @@ _UNWRITTEN_BYTES = 72 << 20
 _LOOK_BYTES = 16 << 10
 #: Of blocks of tables, and of their indexes and filters, in memory.
 CACHE_BYTES = 64 << 20
-#: Of a usual block: the cache has room for as many blocks as fit with this size.
-_BLOCK_BYTES = 4 << 10
 _IN_ORDER = in_order()
 #: How long the end of the interpreter waits for a flush or a compaction.
 END_SECONDS = 10.0
@@ -70,8 +68,9 @@ def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     tables = rocksdict.BlockBasedOptions()
     tables.set_format_version(6)
     tables.set_checksum_type(rocksdict.ChecksumType.xxh3())
-    # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order.
-    tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, _BLOCK_BYTES))
+    # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order. Told no
+    # size of a usual block, it lets its table grow: to make a whole one takes a tenth of the time of opening.
+    tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, 0))
     # A load searches backwards, and a step back reads on from the latest whole key.
     tables.set_block_restart_interval(4)
     # For lookups of transaction ids, nearly all of which are new, and of objects, which are in few tables.
