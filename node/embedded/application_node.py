@@ -394,8 +394,9 @@ class _Place:
 
     async def _stop(self) -> None:
         node, self.node = self.node, None
-        if self._giving is not None and self._giving is not asyncio.current_task():
-            self._giving.cancel()
+        giving, self._giving = self._giving, None  # its traceback would keep the node in memory
+        if giving is not None and giving is not asyncio.current_task():
+            giving.cancel()
         if node is not None:
             await node.stop()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import pwd
 import queue
@@ -10,6 +11,7 @@ import re
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -54,6 +56,17 @@ def test_a_database_is_there_again_after_it_was_closed(place: str) -> None:
         assert db.storage.getName() == place
         db.close()
         assert not locked(place)
+
+
+def test_a_closed_database_leaves_its_node_in_nobodys_memory(place: str) -> None:
+    """A program may open thousands of directories, one for each test or each customer."""
+    storage = ClientStorage(place)
+    commit(storage, b"data")
+    node = weakref.ref(application_node._places[directory(place).resolve()].node)
+    storage.close()
+    del storage
+    gc.collect()
+    assert node() is None
 
 
 def test_a_small_database_takes_little_room_and_leaves_a_start_little_to_read(place: str) -> None:
