@@ -184,7 +184,7 @@ class ClientStorage(
             raise ValueError("other_site_tls is given without other_site")
         other_access = access if other_site_tls is None else client_access(other_site_tls, token, token_file)
 
-        def make() -> Cluster:
+        def new() -> Cluster:
             return kind(
                 places,
                 name=name or "",
@@ -200,7 +200,12 @@ class ClientStorage(
                 other_access=other_access,
             )
 
-        self._name = name or ",".join(make().addresses)  # checks the arguments before anything is opened
+        unused = [new()]  # checks the arguments before anything is opened
+
+        def make() -> Cluster:
+            return unused.pop() if unused else new()
+
+        self._name = name or ",".join(unused[0].addresses)
         self.pack_gc = pack_gc
         self._read_ahead = read_ahead
         self.delivery_timeout = DELIVERY_SECONDS

@@ -173,6 +173,7 @@ class DiskWatcher:
         self._node_id = node_id
         self._full = full
         self._blind = ""  # why the space cannot be measured; empty: it can
+        self._is_fresh = False
 
     @property
     def room(self) -> Room:
@@ -223,8 +224,16 @@ class DiskWatcher:
             "in reserve; while it leads writes are refused: make room on it, or give it more"
         )
 
+    def begin_with(self, space: Space) -> None:
+        """Takes what was found just now, in place of the first look."""
+        self.gauge.look(space, self._unwritten())
+        self._is_fresh = self.room is Room.AMPLE  # else `look` tells of it
+
     async def run(self) -> None:
         """Runs until it is cancelled, or `look` finds that the directory was removed."""
+        if self._is_fresh:
+            self._is_fresh = False
+            await asyncio.sleep(LOOK_SECONDS)
         while True:
             await self.look()
             await asyncio.sleep(LOOK_SECONDS)

@@ -48,9 +48,11 @@ def noted_inode(directory: Path, files: SnapshotFiles = SYSTEM) -> int:
         return 0
 
 
-def note_start(directory: Path, files: SnapshotFiles = SYSTEM, inode: int = 0) -> pb.Starts | None:
-    """Adds a mark for this start, durably; returns all marks. None: the file cannot be written. `inode`: of the
-    lock file; 0: not known."""
+def note_start(
+    directory: Path, files: SnapshotFiles = SYSTEM, inode: int = 0, *, durably: bool = True
+) -> pb.Starts | None:
+    """Adds a mark for this start; returns all marks. None: the file cannot be written. `inode`: of the lock file;
+    0: not known. `durably` False: for a mark that no peer will hear of."""
     path = directory / FILE
     try:
         known = _read(path, files)
@@ -59,12 +61,20 @@ def note_start(directory: Path, files: SnapshotFiles = SYSTEM, inode: int = 0) -
         now = time.time()
         times = [*(min(at, now) for at in known.times), now][-MOST_TIMES:]  # the clock may have been set back
         starts = pb.Starts(history=history, number=number, marks=marks, inode=inode, times=times)
-        write_durably(files, path, seal(starts.SerializeToString()))
+        (write_durably if durably else _write)(files, path, seal(starts.SerializeToString()))
     except OSError as error:
         # The old marks are not sent either: the failed write may have replaced them.
         log.warning("%s cannot be written, so that a copy of this node would not be noticed: %s", path, error)
         return None
     return starts
+
+
+def _write(files: SnapshotFiles, path: Path, content: bytes) -> None:
+    descriptor = files.begin(path)
+    try:
+        files.write(descriptor, content, 0)
+    finally:
+        files.close(descriptor)
 
 
 def _read(path: Path, files: SnapshotFiles) -> pb.Starts:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from raftstorage.node.assembly import Assembly
-from raftstorage.node.directory.disk_space import DiskWatcher, Room, Space, look_at
+from raftstorage.node.directory.disk_space import DiskWatcher, Room, Space
 from raftstorage.node.directory.holder import holder, shown
 from raftstorage.node.directory.identity import DirectoryError, DirectoryLocked, NodeDirectory, NodeIdentity
 from raftstorage.node.directory.opening import Durable, opened
@@ -81,11 +81,12 @@ class InUse(CannotOpen):
     """Another process has it."""
 
 
-def _starts_from_copy(directory: NodeDirectory) -> bool:
-    """Whether the directory is a copy. Only that is noted of a start, as there are no peers to tell of it."""
+def _starts_from_copy(directory: NodeDirectory, is_new: bool) -> bool:
+    """Whether the directory is a copy. Only that is noted of a start, as there are no peers to tell of it. A new
+    directory's note need not outlast a power cut: the next start makes another one."""
     noted = noted_inode(directory.path)
     if noted != directory.inode:
-        note_start(directory.path, inode=directory.inode)
+        note_start(directory.path, inode=directory.inode, durably=not is_new)
     return noted not in (0, directory.inode)
 
 
@@ -171,7 +172,7 @@ class EmbeddedNode:
                 full=(),
                 written=lambda: driver.work.written,
             )
-            disk.gauge.look(space, durable.engine.unwritten())
+            disk.begin_with(space)
             loads = Loads(durable.engine)
             self._files.callback(loads.close)
             serve = partial(
@@ -275,7 +276,8 @@ class EmbeddedNode:
             )
             if not identity.node_id:
                 raise DirectoryError(f"{self.path} is a node that no cluster has let in yet")
-            found = _Opened(directory, identity, durable, look_at(directory), _starts_from_copy(directory))
+            space = look_and_keep(directory, durable.wal.bytes_on_disk, LEAST_SPARE_BYTES)
+            found = _Opened(directory, identity, durable, space, _starts_from_copy(directory, new))
             self._files = files.pop_all()
         return found
 
@@ -453,7 +455,7 @@ async def share(
     `limits`: those of LIMITS that are to be others; a node that runs already must have them.
     """
     path = Path(os.path.realpath(directory))
-    if not (exclusive or has(path)) and is_coming(path):
+    if not (exclusive or _has(path)) and is_coming(path):
         return None
     if _parents:
         raise CannotOpen(
@@ -475,10 +477,11 @@ async def start(directory: Path, limits: Mapping[str, Any], *, create: bool) -> 
 
 async def answers(directory: Path) -> bool:
     """Whether another process takes calls for the directory."""
-    if has(directory):
+    path = Path(os.path.realpath(directory))
+    if _has(path):
         return False
     try:
-        (await dial((str(Path(os.path.realpath(directory)) / SOCKET), 0))).close()
+        (await dial((str(path / SOCKET), 0))).close()
     except OSError:
         return False
     return True
@@ -493,22 +496,22 @@ def in_use(directory: Path) -> str:
         return f"{directory} is in use by another process"
 
 
-def has(directory: Path) -> bool:
-    """Whether this process has the directory."""
-    place = _places.get(Path(os.path.realpath(directory)))
+def _has(path: Path) -> bool:
+    """Whether this process has the directory with that real path."""
+    place = _places.get(path)
     return place is not None and place.node is not None
 
 
 def could_serve(directory: Path) -> bool:
     """Whether this process could have the directory while no other one has."""
-    path = Path(os.path.realpath(directory))
-    return not leaves(path) and (not (path / "lock").exists() or os.access(path / "lock", os.W_OK))
+    lock = directory / "lock"
+    return not leaves(directory) and (os.access(lock, os.W_OK) or not lock.exists())
 
 
 def leaves(directory: Path) -> bool:
     """Whether this process leaves the directory to one that only serves. uWSGI has no threads in the background,
     or forks without a word to Python."""
-    return bool(_parents) or "uwsgi" in sys.modules or is_foreign(Path(os.path.realpath(directory)))
+    return bool(_parents) or "uwsgi" in sys.modules or is_foreign(directory)
 
 
 def _unlock_in_child() -> None:

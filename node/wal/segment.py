@@ -115,6 +115,7 @@ class Segment:
         for start in range(offset + len(data), self.size, len(_ZEROS)):
             self._files.write(self.fd, _ZEROS[: self.size - start], start)
         self._files.sync(self.fd)
+        self._zeroed = self.size
 
     def close(self) -> None:
         self._files.close(self.fd)

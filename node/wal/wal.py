@@ -19,6 +19,8 @@ SEGMENT_BYTES = 64 << 20
 #: what is kept in reserve may be less than that. Each segment may be so many times as long as the one before.
 LEAST_SEGMENT_BYTES, SEGMENT_GROWTH = 1 << 20, 4
 CACHE_BYTES = 32 << 20
+#: Of records that `shorten` leaves: to read more takes a start longer than it takes to begin a segment.
+SHORT_BYTES = 4 << 10
 
 
 class Wal:
@@ -304,7 +306,7 @@ class Wal:
         `write`.
         """
         index = self.last_index()
-        if self._current.end > self._least_bytes // 4 or len(self._segments) > 1:
+        if self._current.end > min(SHORT_BYTES, self._least_bytes // 4) or len(self._segments) > 1:
             base = index, self.term(index)
             self._begin_segment(fmt.MARK_BYTES, base=base, size=self._least_bytes)
             self._base = base

@@ -239,6 +239,27 @@ def test_a_directory_that_was_removed_ends_the_node(tmp_path: Path, removed: str
     directory.close()
 
 
+@pytest.mark.parametrize(("free", "looks"), [(5000, False), (10, True)])
+def test_what_a_start_has_found_stands_for_the_first_look_unless_it_is_to_be_told(free: int, looks: bool) -> None:
+    asked = []
+
+    async def look(measure: object) -> Space:
+        asked.append(measure)
+        return Space(free, 10_000)
+
+    async def begin() -> None:
+        running = asyncio.create_task(watcher.run())
+        await asyncio.sleep(0)
+        running.cancel()
+
+    watcher = DiskWatcher(World().look, 1000, dict, lambda node: asyncio.sleep(0), in_thread=look)
+    watcher.begin_with(Space(free, 10_000))
+    asyncio.run(begin())
+    assert len(asked) == looks
+    asyncio.run(begin())  # as after a rest
+    assert len(asked) == looks + 1
+
+
 def test_it_looks_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_space, "LOOK_SECONDS", 0.001)
     world = World()
