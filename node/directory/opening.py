@@ -59,6 +59,8 @@ def opened(
         give_up(directory.path)
         clean(directory.path)
         installed = current(directory.path)
+        # RocksDB does not make its folder's name durable. The log does so for its own, and so for this one.
+        (directory.within / installed.name).mkdir(exist_ok=True)
         # Segments are preallocated: on a small disk one of the usual size would use up the reserve.
         segment = min(most_segment, measure(directory.path).total >> 7)
         wal = Wal.open(

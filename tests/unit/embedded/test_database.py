@@ -58,6 +58,18 @@ def test_a_database_is_there_again_after_it_was_closed(place: str) -> None:
         assert not locked(place)
 
 
+def test_the_names_of_a_new_databases_parts_are_durable(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    durable: set[str] = set()
+
+    def sync(descriptor: int) -> None:
+        if os.path.samestat(os.fstat(descriptor), directory(place).stat()):
+            durable.update(path.name for path in directory(place).iterdir())
+
+    monkeypatch.setattr(os, "fsync", sync)
+    ClientStorage(place).close()
+    assert durable >= {"node.json", "log", "db"}
+
+
 def test_a_closed_database_leaves_its_node_in_nobodys_memory(place: str) -> None:
     """A program may open thousands of directories, one for each test or each customer."""
     storage = ClientStorage(place)
