@@ -23,6 +23,12 @@ def noted(directory: Path) -> int:
         return 0
 
 
+def note_new(directory: Path) -> None:
+    """Of a database that this software has just made. Not durable: no note has said anything else."""
+    with suppress(OSError):
+        (directory / FILE).write_bytes(b"%d\n" % FORMAT)
+
+
 def note(directory: Path) -> None:
     """To be called before this software writes to the database. Durable when it returns, or there is no note."""
     path = directory / FILE

@@ -433,5 +433,8 @@ class RocksEngine(Engine):
     """An engine in `directory` (made when missing). EngineError for what cannot be opened."""
 
     def __init__(self, directory: Path, retention: int = RETENTION, *, cache_bytes: int = CACHE_BYTES) -> None:
+        is_new = not (directory / "CURRENT").exists()
         check_format(directory)
         super().__init__(RocksStore(directory, cache_bytes), retention)
+        if is_new:
+            latest_format.note_new(directory)

@@ -175,7 +175,9 @@ def test_a_database_of_a_later_format(tmp_path: Path, monkeypatch: pytest.Monkey
         engine.apply(Entry(1, life + 1, EntryKind.NOOP))
         engine.flush()
         engine.close()
-    assert latest_format.noted(directory) == (0 if lives == 1 else layout.FORMAT)
+    assert latest_format.noted(directory) == layout.FORMAT
+    if lives == 1:
+        (directory / latest_format.FILE).write_bytes(b"")  # as a power cut may leave a new database's note
     with monkeypatch.context() as later_software:
         for module in rocks, latest_format:
             later_software.setattr(module, "FORMAT", LATER)
