@@ -7,7 +7,8 @@
 - load: `loadBefore` of objects that no cache has.
 - walk: all objects of a BTree, in order, in a connection of a storage that was just opened; through `open`, and
   through ZODB's `DB`.
-- open, close: of a database that is new, and of one with all those objects. Nothing is imported meanwhile.
+- open, close: of a database that is new, and of one with all those objects, five times a round. "At best":
+  the quickest tenth. "First": in a process that has opened none before. Nothing is imported meanwhile.
 - disk: what a new database takes, with one commit.
 - idle: processor time of an open database that nobody uses, a second: in the seconds after a commit, until its
   node rests, and from then on. Of a shared one: of a client and the process that serves it together.
@@ -23,6 +24,8 @@ The figures are medians of all rounds, and a ratio is the median of the rounds' 
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -30,7 +33,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count, cycle
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any
 
 import psutil
@@ -54,6 +57,19 @@ Open = Callable[..., Any]
 OBJECTS = 2000
 #: Of one transaction that fills a database.
 BATCH = 5000
+#: Of a storage in a round: each is short, and the first ones meet what filling the database has left to do.
+LIVES = 5
+_FIRST_LIFE = """
+import sys, time
+import raftstorage.node.embedded.application_node
+from raftstorage.client import ClientStorage
+from ZODB.FileStorage import FileStorage
+place = sys.argv[1]
+begun = time.perf_counter()
+storage = (FileStorage if place.endswith(".fs") else ClientStorage)(place)
+print(time.perf_counter() - begun)
+storage.close()
+"""
 
 
 def embedded(folder: Path, **options: Any) -> Any:
@@ -156,6 +172,12 @@ def life(make: Callable[[], Any]) -> tuple[float, float]:
     return 1 / (opened - begun), 1 / (time.perf_counter() - opened)
 
 
+def first_life(folder: Path) -> float:
+    """How often a second it could be opened, as a new process does it."""
+    place = str(folder / "Data.fs") if (folder / "Data.fs").exists() else f"embedded:{folder}"
+    return 1 / float(subprocess.check_output([sys.executable, "-c", _FIRST_LIFE, place]))
+
+
 def disk(make: Open, folder: Path) -> int:
     """Bytes of the disk that a new database takes."""
     with closing(Side(make(folder))):
@@ -227,10 +249,17 @@ def main(
         fresh = {name: partial(new, make, folders) for name, make in KINDS.items()}
         for what, makers in (("new", fresh), ("full", full)):
             if only in "open close":
-                lives = beside(makers, life, rounds)
+                lives = beside(makers, life, LIVES * rounds)
                 for at, name in enumerate(("open", "close")):
                     each = {kind: [life[at] for life in found] for kind, found in lives.items()}
                     tell(f"{name}: milliseconds, {what}", each, 1000.0)
+                best = {
+                    kind: [quantiles(next(zip(*found, strict=True)), n=10)[-1]] for kind, found in lives.items()
+                }
+                tell(f"open: milliseconds, {what}, at best", best, 1000.0)
+        if only in "open close":
+            places = {name: folder / f"full {name}" for name in KINDS}
+            tell("open: milliseconds, full, first", beside(places, first_life, 2 * rounds), 1000.0)
         if only in "shared commit walk":
             places = {name: folder / f"{name} process" for name in ("shared", "lone")}
             for place in places.values():
