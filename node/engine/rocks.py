@@ -70,7 +70,9 @@ def _options(cache_bytes: int, table: int = _TABLE) -> rocksdict.Options:
     tables.set_checksum_type(rocksdict.ChecksumType.xxh3())
     # A search looks blocks up in each level. This cache takes no lock for it, and keeps no list in order. Told no
     # size of a usual block, it lets its table grow: to make a whole one takes a tenth of the time of opening.
-    tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(cache_bytes, 0))
+    # Addresses are reserved for all of it, and RocksDB crashes if that is none, or the system refuses so many.
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    tables.set_block_cache(rocksdict.Cache.new_hyper_clock_cache(max(1, min(cache_bytes, memory)), 0))
     # A load searches backwards, and a step back reads on from the latest whole key.
     tables.set_block_restart_interval(4)
     # For lookups of transaction ids, nearly all of which are new, and of objects, which are in few tables.

@@ -381,6 +381,15 @@ def test_families_keep_their_places() -> None:
     assert FAMILIES[7:] == ("packing", "uploads", "blobs", "kept")
 
 
+@pytest.mark.parametrize("cache_bytes", [0, 1 << 20, 1 << 50])
+def test_a_cache_of_any_size_will_do(tmp_path: Path, cache_bytes: int) -> None:
+    store = RocksStore(tmp_path / "db", cache_bytes)
+    store.write([("records", b"key", b"value")])
+    store.flush()
+    assert store.get("records", b"key") == b"value"
+    store.close()
+
+
 def test_congestion_is_what_rocksdb_says(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "db")
     assert store.congested is False
