@@ -92,6 +92,7 @@ class ClientSession:
         #: Transactions with tids of their own came; the first of them that was refused, and when.
         self.restores = False
         self._refused_restore: tuple[bytes, float] = (b"", 0.0)
+        self._held_back = b""  # the latest tid that was refused only for coming behind that one
         self._limits = limits
         self._crowd = crowd
         self._cork = cork or Cork()
@@ -236,15 +237,17 @@ class ClientSession:
 
         An import sends many transactions at a time, in tid order. When one is refused, all later ones must be
         refused, too: a tid below the last committed one can never be restored. The client retries from the refused
-        one."""
+        one, or from a later one if another leader has taken those before: then its tids do not rise."""
         first, since = self._refused_restore
-        if first and tid > first and now - since <= RESTORE_PAUSE:
+        if first and tid > max(first, self._held_back) and now - since <= RESTORE_PAUSE:
+            self._held_back = tid
             return False
         self.restored(tid)  # the refused one has come again, or was given up
         return True
 
     def restored(self, tid: bytes) -> None:
         """A transaction with this tid is there, or on its way: later ones may follow."""
+        self._held_back = b""
         if tid >= self._refused_restore[0]:
             self._refused_restore = (b"", 0.0)
 

@@ -54,6 +54,20 @@ async def test_after_a_restore_that_met_no_leader_no_later_one_is_taken() -> Non
 
 
 @run
+async def test_a_restore_goes_on_behind_refused_ones_that_another_leader_has_taken() -> None:
+    async with world() as it:
+        client = await hello(it)
+        await client.ask(commit=commit(1, tid=tid(1)))
+        it.driver.become(Role.FOLLOWER, 2)
+        assert (await client.ask(commit=commit(2, tid=tid(2)))).failure.reason == pb.NOT_LEADER
+        it.driver.become(Role.LEADER, 1, ready=True)
+        for n in (3, 4, 5):  # these may have been on their way still
+            assert (await client.ask(commit=commit(n, tid=tid(n)))).failure.reason == pb.BUSY
+        for n in (5, 6):
+            assert (await client.ask(commit=commit(n, tid=tid(n)))).committed.tid == tid(n)
+
+
+@run
 async def test_a_restore_that_was_given_up_is_forgotten() -> None:
     with mock.patch("raftstorage.node.service.session.RESTORE_PAUSE", 0.2):
         async with world() as it:
