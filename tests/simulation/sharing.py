@@ -483,6 +483,7 @@ class Sharing:
         world.run(world.now + rng.uniform(*SECONDS))
         world.say("-- peace")
         self._calm = True
+        world.after(2 * max(STOP_SECONDS), lambda: None)  # time goes on, also if no process is left
         world.run(world.now + max(STOP_SECONDS))  # those that are stopped go on, and the last newcomers are there
         if not self._clients():
             self._run_client()
