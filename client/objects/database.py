@@ -205,6 +205,8 @@ class Database:
         self._again, self._place = again, _working_directory()
         #: In a child of a fork: the parent's, which must be neither used nor deleted.
         self._inherited: list[Any] = []
+        #: There, too: a lock that is made when it is first wanted. A worker may let gevent patch after its fork.
+        self._reopening: dict[int, threading.Lock] = {}
         self._work_with(storage)
         self._closed = False
         self._had_others = False  # in `databases`, which are closed now
@@ -225,12 +227,12 @@ class Database:
         if self._again is not None:
             self._inherited += [self.storage, self._snapshots, self._pool, *self._feeds, *self._pool.everyone()]
             self._pool, self._feeds = Pool(self._pool_size), WeakSet()
-            self._stranded, self._reopening = True, threading.Lock()
+            self._stranded, self._reopening = True, {}
 
     def _reopen(self) -> None:
         """In a child of a fork, for its first thread that comes. In another working directory the same relative
         path may be another database: there the storage says that it was opened before the fork."""
-        with self._reopening:
+        with self._reopening.setdefault(os.getpid(), threading.Lock()):
             if self._stranded and self._again is not None and _working_directory() == self._place:
                 self._work_with(self._again())
 

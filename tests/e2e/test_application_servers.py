@@ -31,6 +31,7 @@ SERVERS = {
     "gunicorn, sync, preload": f"{GUNICORN} sync --workers 2 --preload",
     "gunicorn, gthread": f"{GUNICORN} gthread --threads 2",
     "gunicorn, gevent": f"{GUNICORN} gevent",
+    "gunicorn, gevent, preload": f"{GUNICORN} gevent --workers 2 --preload",
     "uwsgi": "uwsgi --http-socket {address} --master --processes 2 --enable-threads --no-orphans --die-on-term "
     "--need-app --module tests.e2e.payments:application",
 }
