@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -83,19 +82,28 @@ def _served(path: Path, limits: SessionLimits, how: str) -> str:
 def _start(path: Path, limits: SessionLimits, how: str) -> IO[str]:
     """What the server says until it serves. It is no child of this process, which may wait for its own."""
     sizes = (str(limits.max_record_bytes), str(limits.max_transaction_bytes))
-    popen = original("subprocess", "Popen") or subprocess.Popen
-    process: subprocess.Popen[str] = popen(
-        [_python(), "-P", "-m", "raftstorage.node.embedded", str(path), how, *sizes],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-        cwd="/",
-        env=os.environ | {"PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path if each)},
-        start_new_session=True,
+    words = [_python(), "-P", "-m", "raftstorage.node.embedded", str(path), how, *sizes]
+    modules = os.pathsep.join(str(Path(each).absolute()) for each in sys.path if each)
+    # Not by `subprocess`: gevent leaves the original without its means, and its own is for the main thread.
+    spawn, wait, close = (
+        original("os", name) or getattr(os, name) for name in ("posix_spawnp", "waitpid", "close")
     )
-    process.wait()  # the server has forked itself off
-    return process.stdout  # type: ignore[return-value]
+    reading, writing = os.pipe()
+    try:
+        streams = [
+            (os.POSIX_SPAWN_DUP2, writing, 1),
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+            (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
+        ]
+        pid = spawn(words[0], words, os.environ | {"PYTHONPATH": modules}, file_actions=streams, setsid=True)
+    except BaseException:
+        close(reading)
+        raise
+    finally:
+        close(writing)
+    with suppress(ChildProcessError):  # the application has waited for it, or ignores SIGCHLD
+        wait(pid, 0)  # the server has forked itself off
+    return os.fdopen(reading, errors="replace")
 
 
 def _python() -> str:

@@ -50,6 +50,33 @@ for _ in range(2):
     db.close()
     counting = gevent.spawn(count)
 """
+#: As a worker of `gunicorn -k gevent --preload`, whose master has closed the database: two requests come at once,
+#: and it needs a process that serves.
+PRELOADED = """
+import os, sys
+from raftstorage.client import open
+db = open(sys.argv[1])
+closed, tell = os.pipe()
+port = os.dup(tell)
+os.set_inheritable(port, True)
+if pid := os.fork():
+    db.close()
+    os.write(tell, b".")
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+os.read(closed, 1)
+import faulthandler, gevent.monkey
+faulthandler.dump_traceback_later(60, exit=True)
+gevent.monkey.patch_all()
+import psutil
+from pathlib import Path
+from tests.e2e.shared_directory import owner
+requests = [gevent.spawn(db.run, lambda connection: len(connection.root())) for _ in range(2)]
+print([each.get() for each in requests])
+server = psutil.Process(owner(Path(sys.argv[1].removeprefix("embedded:"))))
+inherited = os.readlink(f"/proc/self/fd/{port}") in map(os.readlink, Path(f"/proc/{server.pid}/fd").iterdir())
+print(server.pid != os.getpid(), os.getsid(server.pid) != os.getsid(0), inherited, psutil.Process().children())
+db.close()
+"""
 #: The client's loop, in its own thread, wants a name's numbers.
 NAMES = """
 from gevent import monkey
@@ -95,6 +122,11 @@ def test_an_embedded_database_works_with_gevent(place: str) -> None:
     done = subprocess.run([sys.executable, "-c", GEVENT, place], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("[5, 5, 5]") == 2
+
+
+def test_a_worker_that_is_patched_after_its_fork_starts_a_server_that_has_nothing_of_it(place: str) -> None:
+    done = subprocess.run([sys.executable, "-c", PRELOADED, place], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout) == (0, "[0, 0]\nTrue True False []\n"), done.stderr
 
 
 def test_eventlet_is_refused_at_once(nobody: str) -> None:
