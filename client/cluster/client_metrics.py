@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import os
 import threading
 import weakref
 from bisect import bisect_left
@@ -18,6 +19,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ..cache.records import Figures
 
 BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0)
+#: So many labels of closed storages keep their series: a program may open a directory for each of its customers.
+MOST_CLOSED = 100
 
 
 class Standing(NamedTuple):
@@ -64,6 +67,19 @@ class _Families:
             buckets=BUCKETS,
             registry=registry,
         )
+        #: Labels that no open storage has, the oldest first.
+        self.closed: dict[str, None] = {}
+
+    def note_closed(self, storage: str) -> None:
+        """Removes the series of the label that was closed longest ago, if there are too many."""
+        self.closed[storage] = None
+        in_files = any(map(os.environ.get, ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir")))
+        if len(self.closed) > MOST_CLOSED and not in_files:  # from those prometheus_client can remove nothing
+            del self.closed[oldest := next(iter(self.closed))]
+            own = [each for each in vars(self).values() if isinstance(each, Counter | Gauge | Histogram)]
+            for family in (*own, *self.caches.forget(oldest)):
+                for labels in [each for each in list(family._metrics) if each[0] == oldest]:
+                    family.remove(*labels)
 
 
 class _Caches(Collector):
@@ -117,6 +133,16 @@ class _Caches(Collector):
                     gauge.set(0)
         self.tell()
 
+    def is_watched(self, storage: str) -> bool:
+        with self._lock:
+            return any(label == storage for label, _ in self._watched.values())
+
+    def forget(self, storage: str) -> list[Counter | Gauge]:
+        """Of a label that is not watched. Returns the metrics that have it."""
+        with self._lock:
+            self._labelled.pop(storage, None)
+        return [*self._gauges.values(), *self._counters.values()]
+
     def tell(self) -> None:
         """Updates the metrics."""
         with self._lock:
@@ -141,7 +167,7 @@ class _Caches(Collector):
 
 
 _families: weakref.WeakKeyDictionary[CollectorRegistry, _Families] = weakref.WeakKeyDictionary()
-_lock = threading.Lock()
+_lock = threading.RLock()  # a signal's handler may close a storage while this thread closes another one
 
 
 class Metrics:
@@ -153,6 +179,7 @@ class Metrics:
             families = _families.get(registry)
             if families is None:
                 families = _families[registry] = _Families(registry)
+            families.closed.pop(storage, None)
         self._families = families
         self._storage = storage
         self.commits = families.commits.labels(storage)
@@ -182,7 +209,12 @@ class Metrics:
 
     def watch_cache(self, figures: Callable[[], Figures] | None) -> None:
         """Copies this storage's cache counts to the metrics from now on; None: no longer."""
-        self._families.caches.watch(self, self._storage, figures)
+        families = self._families
+        with _lock:
+            families.caches.watch(self, self._storage, figures)
+            families.closed.pop(self._storage, None)
+            if not families.caches.is_watched(self._storage):
+                families.note_closed(self._storage)
 
     def conflict(self, kind: str) -> None:
         """`kind`: write, read or resolved."""

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage
 from raftstorage.client.cache.records import Figures
-from raftstorage.client.cluster import cluster
+from raftstorage.client.cluster import client_metrics, cluster
 from raftstorage.client.cluster.client_metrics import Metrics, Standing
 
 
@@ -57,6 +57,28 @@ def test_caches_with_one_name_are_added_up_and_go_one_by_one() -> None:
     owners[1].watch_cache(None)
     assert found() == [0, 0, 301, 3001, 30_001], "counters never fall"
     assert standing() == [0, 0], "who is closed is not cut off"
+
+
+def test_only_the_storages_that_were_closed_last_keep_their_series(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_metrics, "MOST_CLOSED", 2)
+    registry = CollectorRegistry()
+
+    def opened(name: str) -> Metrics:
+        metrics = Metrics(name, registry)
+        metrics.watch_cache(lambda: Figures(1, 1, 1, 1, 1))
+        metrics.conflict("write")
+        metrics.seconds("commit").observe(0.1)
+        return metrics
+
+    opened("again").watch_cache(None)
+    opened("again")
+    for name in ("again", "first", "second", "third"):
+        opened(name).watch_cache(None)
+    labels = {sample.labels["storage"] for metric in registry.collect() for sample in metric.samples}
+    assert labels == {"again", "second", "third"}
+    assert (
+        registry.get_sample_value("raftstorage_client_conflicts_total", {"storage": "again", "kind": "write"}) == 3
+    )
 
 
 def test_a_caches_counts_are_told_where_one_metric_alone_is_read(
