@@ -144,7 +144,9 @@ class RocksStore:
             # RocksDB begins new files whenever it is opened. Without room for them nothing is damaged.
             if any(reason in str(error) for reason in _NO_ROOM):
                 raise EngineWriteError(f"no room to open the database in {directory}: {error}") from error
-            raise EngineError(f"cannot open the database in {directory}: {error}") from error
+            missing = os.strerror(errno.ENOENT) in str(error)
+            hint = ". A file is missing, as in a copy that was made while the database was open" if missing else ""
+            raise EngineError(f"cannot open the database in {directory}: {error}{hint}") from error
         self.kept = LinkedFiles(directory)
         self._directory = directory
         self._table_bytes = table
