@@ -182,10 +182,13 @@ class Cluster:
         return self._closed
 
     def reaches(self, level: int) -> bool:
-        """Whether all members support feature `level`. Waits for a new cluster, whose level is still rising."""
-        return self.limits.level >= level or (
-            self._run("level", self._replicas.level(level, LEVEL_SECONDS))[0].leader.level >= level
-        )
+        """Whether all members support feature `level`. Waits for a new cluster, whose level is still rising.
+        ClientDisconnected: it may have risen, and no leader tells."""
+        if self.limits.level < level:
+            self._run("level", self._replicas.level(level, LEVEL_SECONDS))
+        if self.limits.level < level:
+            self.read_point()
+        return self.limits.level >= level
 
     def _changed(self) -> None:
         """A replica came, went, refused this client, or leads now."""

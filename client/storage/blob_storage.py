@@ -149,9 +149,9 @@ class BlobStorage:
     @contextlib.contextmanager
     def _taken(self, oid: bytes, filename: str, begun: Begun) -> Iterator[None]:
         directory = self._directory()
-        if not remote.takes_blobs(self.cluster):
-            raise POSException.Unsupported("not all nodes of the cluster know blobs yet")
         with as_zodb(oid):
+            if not remote.takes_blobs(self.cluster):
+                raise POSException.Unsupported("not all nodes of the cluster know blobs yet")
             path = directory.take(oid, filename)
         try:
             yield

@@ -571,8 +571,9 @@ class ClientStorage(
             raise POSException.ReadOnlyError(*self._read_only_because)
 
     def _want_history(self) -> None:
-        if not self.cluster.reaches(HISTORY_LEVEL):
-            raise POSException.Unsupported("a node of the cluster is too old for undo, deletions and packs")
+        with as_zodb():
+            if not self.cluster.reaches(HISTORY_LEVEL):
+                raise POSException.Unsupported("a node of the cluster is too old for undo, deletions and packs")
 
     def _begun(self, transaction: Any) -> Begun:
         """The transaction, if it is the one that was begun. ReadOnlyError; StorageTransactionError: it is not, or

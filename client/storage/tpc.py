@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
 from raftstorage.proto import PARTS_LEVEL, TEXT_BYTES
@@ -289,9 +290,10 @@ class Begun:
         if error.reason == pb.NO_UPLOAD and self.blobs is not None:
             self.blobs.forget_uploads()
             return True
-        if error.reason == pb.TOO_LARGE and not self._in_parts and self.storage.cluster.reaches(PARTS_LEVEL):
-            self._limits = self.storage.cluster.limits
-            return True
+        with suppress(ClusterError):  # then the refusal is what is told
+            if error.reason == pb.TOO_LARGE and not self._in_parts and self.storage.cluster.reaches(PARTS_LEVEL):
+                self._limits = self.storage.cluster.limits
+                return True
         return False
 
     def _resolve(self, failure: pb.Failure) -> bool:

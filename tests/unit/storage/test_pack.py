@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
 from persistent.TimeStamp import TimeStamp
-from raftstorage.client import ClientStorage
+from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.storage.errors import PackedAway
 from raftstorage.proto import HISTORY_LEVEL
@@ -173,6 +174,19 @@ def test_an_old_cluster_has_no_undo_pack_or_deletion(
         storage.deleteObject(OID, tid_of(10), transaction)
     storage.tpc_abort(transaction)
     storage.close()
+
+
+def test_a_client_that_is_cut_off_calls_no_cluster_too_old(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new cluster's level rises right after its start."""
+    monkeypatch.setattr("raftstorage.client.cluster.cluster.LEVEL_SECONDS", 0.01)
+    cluster.level = 0
+    with closing(ClientStorage(cluster.addresses)) as storage:
+        storage.cluster.wait_timeout = 0.2
+        cluster.stop()
+        with pytest.raises(ClientDisconnected):
+            storage.pack(NOON)
 
 
 # ---- what was packed away ------------------------------------------------------------------------------
