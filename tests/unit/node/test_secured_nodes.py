@@ -9,7 +9,7 @@ import ssl
 import threading
 import time
 import urllib.request
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -444,7 +444,7 @@ def test_all_certificates_are_replaced_under_load(place: Place) -> None:
     load.end()
 
 
-def test_a_cluster_changes_to_tls_while_it_serves(tmp_path: Path) -> None:
+def test_a_cluster_changes_to_tls_while_it_serves(tmp_path: Path, wait_for: Callable[..., Any]) -> None:
     authority, probes = Authority(), f"127.0.0.1:{free_ports(1)[0]}"
     node, writer = authority.issue(tmp_path / "node", "peer"), authority.issue(tmp_path / "writer", "writer")
     nodes = Nodes(tmp_path, {"tls": node, "insecure": True})
@@ -456,9 +456,13 @@ def test_a_cluster_changes_to_tls_while_it_serves(tmp_path: Path) -> None:
         plain.wait_for_more()
     safe = ClientStorage(nodes.addresses, tls=writer)
     with StatusClient(nodes.addresses.split(","), client_access(writer)) as client:
-        (status, *_) = client.ask(SECONDS)
-        assert status.reply is not None
-        assert list(status.reply.problems) == ["still in plain text: client at 127.0.0.1"]
+
+        def tells_only_of_the_client() -> bool:
+            (status, *_) = client.ask(SECONDS)
+            assert status.reply is not None
+            return list(status.reply.problems) == ["still in plain text: client at 127.0.0.1"]
+
+        wait_for(tells_only_of_the_client, "the node to reach its peers again, and to name the client")
     plain.end()
     load = Load(safe)
     nodes.stop(1)
