@@ -8,12 +8,14 @@ import os
 import pwd
 import queue
 import re
+import shutil
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +70,18 @@ def test_the_names_of_a_new_databases_parts_are_durable(place: str, monkeypatch:
     monkeypatch.setattr(os, "fsync", sync)
     ClientStorage(place).close()
     assert durable >= {"node.json", "log", "db"}
+
+
+def test_a_copy_of_a_database_that_was_opened_once_is_one_of_its_own(place: str, tmp_path: Path) -> None:
+    def history(where: str) -> str:
+        with closing(ClientStorage(where)) as storage:
+            commit(storage, b"data")
+        with closing(ClientStorage(where)) as storage:
+            return storage.cluster.history
+
+    ClientStorage(place).close()
+    copy = shutil.copytree(directory(place), tmp_path / "copy")
+    assert "" != history(place) != history(f"embedded:{copy}") != ""
 
 
 def test_a_closed_database_leaves_its_node_in_nobodys_memory(place: str) -> None:

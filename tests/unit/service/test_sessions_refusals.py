@@ -68,6 +68,18 @@ async def test_a_restore_goes_on_behind_refused_ones_that_another_leader_has_tak
 
 
 @run
+async def test_a_restore_that_is_refused_again_holds_back_the_later_ones_again() -> None:
+    async with world() as it:
+        client = await hello(it)
+        await client.ask(commit=commit(1, tid=tid(1)))
+        for _ in range(2):
+            it.room = Room.LOW
+            assert (await client.ask(commit=commit(2, tid=tid(2)))).failure.reason == pb.STORAGE_FULL
+            it.room = Room.AMPLE
+            assert (await client.ask(commit=commit(3, tid=tid(3)))).failure.reason == pb.BUSY
+
+
+@run
 async def test_a_restore_that_was_given_up_is_forgotten() -> None:
     with mock.patch("raftstorage.node.service.session.RESTORE_PAUSE", 0.2):
         async with world() as it:

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from raftstorage.node.raft.types import HardState
+from raftstorage.node.raft.types import Entry, EntryKind, HardState
 from raftstorage.node.wal import Wal, WalDamaged, WalError
 from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.index import EntryIndex, Place
@@ -105,6 +105,15 @@ def test_nothing_is_written_up_to_the_base(tmp_path: Path) -> None:
     with pytest.raises(WalError, match="cannot be the base of a log that ends at 5"):
         wal.write_base(6)
     assert observed(wal).entries == (*entries(1, 4), entry(5, 2))
+
+
+@pytest.mark.parametrize(("size", "sequence"), [(1 << 10, 1), (8 << 10, 2)])
+def test_a_start_is_left_few_records_of_a_large_segment(tmp_path: Path, size: int, sequence: int) -> None:
+    wal = Wal.open(tmp_path)
+    wal.write(HardState(1, 2), [Entry(1, 1, EntryKind.NOOP, bytes(size))])
+    wal.shorten()
+    wal.close()
+    assert sequences(tmp_path) == [sequence]
 
 
 def test_a_log_that_is_in_a_database_is_left_as_short_as_a_new_one(tmp_path: Path) -> None:
