@@ -323,8 +323,9 @@ from raftstorage.node.engine.rocks import RocksStore
 store = RocksStore(Path(sys.argv[1]))
 for number in range(16):
     store.write([("data", bytes([number]), bytes(1 << 20))])
-threading.Thread(target=store.flush, daemon=True).start()
-while not store._flushing.locked():
+flush = threading.Thread(target=store.flush, daemon=True)
+flush.start()
+while flush.is_alive() and not store._flushing.locked():  # on a busy host the flush may be over by now
     pass
 """
 
