@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import after
+from raftstorage.proto.tids import Z64, after
 
 from ..cluster import Call, Cluster
 from ..flows.cluster_errors import RequestRefused
@@ -59,12 +59,10 @@ def transaction_pages(
         yield page
         if not page.more or not (page.next or page.transactions or page.packs):
             return
-        if page.packs:
-            packs_after = page.packs[-1].number
-            if not (page.next or page.transactions):
-                continue
-        start = page.next or after(page.transactions[-1].tid)
-        position = page.position
+        read = page.transactions[-1].tid if page.transactions else Z64
+        if page.packs:  # another replica may still have a transaction before them that this one has packed away
+            packs_after, read = page.packs[-1].number, max(read, page.packs[-1].after)
+        start, position = page.next or after(read), page.position
 
 
 def completed(cluster: Cluster, records: Iterable[tuple[Any, Any, bytes]]) -> bool:

@@ -82,8 +82,10 @@ class Copy:
     async def _read(self) -> bool:
         """A page; whether there is more."""
         size = self._rng.choice((1, 300, 1 << 20))
-        number = self.packs[-1].number if self.packs else 0
-        asked = pb.ReadTransactions(start=after(self.tid), at_least=self.tid, max_bytes=size, packs_after=number)
+        number, read = 0, self.tid
+        if self.packs:  # as `transaction_pages` goes on
+            number, read = self.packs[-1].number, max(read, self.packs[-1].after)
+        asked = pb.ReadTransactions(start=after(read), at_least=self.tid, max_bytes=size, packs_after=number)
         # In the end it is to have all, and a node that was removed does not.
         reading = policy.read(
             self._client.context,

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from raftstorage.client.storage.reader_at import transaction_pages
 from raftstorage.node.engine.memory import MemoryEngine
 from raftstorage.node.engine.subscribing import Subscribing
 from raftstorage.node.service import long_reads
+from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import after
 
@@ -66,6 +70,15 @@ class Site:
         return engine
 
 
+def answer(engine: MemoryEngine, asked: pb.ReadTransactions) -> pb.Event:
+    steps = long_reads.read_transactions(engine, asked)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
 class Reader:
     """Keeps a copy: the transactions that it has whole, and the packs."""
 
@@ -77,17 +90,10 @@ class Reader:
     def read(self, engine: MemoryEngine, size: int) -> bool:
         """A page; whether there are more."""
         asked = {"start": after(self.tid), **self.asked}
-        steps = long_reads.read_transactions(
-            engine, pb.ReadTransactions(**asked, max_bytes=size, in_pieces=True, packs_after=self.number)
-        )
-        while True:
-            try:
-                next(steps)
-            except StopIteration as end:
-                answer = end.value.transactions
-                break
-        packs = list(answer.packs)
-        for each in answer.transactions:
+        request = pb.ReadTransactions(**asked, max_bytes=size, in_pieces=True, packs_after=self.number)
+        page = answer(engine, request).transactions
+        packs = list(page.packs)
+        for each in page.transactions:
             while packs and packs[0].after < each.tid:
                 self.take(packs.pop(0))
             goes_on = self.asked.get("position", 0) > 0 and each.tid == self.asked["start"]
@@ -96,9 +102,9 @@ class Reader:
             self.tid = each.tid
         for each in packs:
             self.take(each)
-        self.forgotten = answer.packs_forgotten
-        self.asked = {"start": answer.next, "position": answer.position} if answer.next else {}
-        return bool(answer.more)
+        self.forgotten = page.packs_forgotten
+        self.asked = {"start": page.next, "position": page.position} if page.next else {}
+        return page.more
 
     def take(self, event: pb.PackEvent) -> None:
         assert event.after == self.tid
@@ -139,6 +145,28 @@ def test_a_reader_gets_each_pack_once_at_its_place(steps: list[tuple[Any, ...]])
     assert reader.got == site.truth
     assert reader.forgotten <= reader.number
     assert site.catch_up(1, 1 << 30).digest() == site.first.digest()
+
+
+def test_no_transaction_comes_behind_a_later_pack(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A pack did not wait. One replica has removed a transaction, and the one that answers next has not yet."""
+    site = Site()
+    site.order(subscribe=pb.SubscribeCommand(subscribe=pb.Subscribe(name="copy", tid=bytes(8)), stamp=1))
+    site.commit(1)
+    site.log += in_fragments(p64(20) * 2, 20, change(20))
+    feed(site.first, site.log[-1])
+    pack_id = p64(1) * 2
+    site.order(pack=pb.PackCommand(pack_id=pack_id, tid=p64(20), collect=True))
+    site.order(collect=pb.CollectCommand(pack_id=pack_id, oids=p64(10)))
+    site.commit(1)
+    answering = cycle([site.first, site.catch_up(1, 1 << 30)])
+    site.order(collect=pb.CollectCommand(pack_id=pack_id, oids=p64(20), last=True))
+    cluster: Any = SimpleNamespace(
+        limits=pb.Welcome(level=PIECES_LEVEL), read=lambda call, at_least: answer(next(answering), call.message)
+    )
+    monkeypatch.setattr(long_reads, "PAGE_BYTES", 1)  # of packs in an answer
+    pages = transaction_pages(cluster, p64(1), p64(30), p64(30), packs_after=0)
+    got = [([each.tid for each in page.transactions], [each.after for each in page.packs]) for page in pages]
+    assert got == [([p64(10)], [p64(20)]), ([p64(30)], [p64(20)])]
 
 
 def test_what_is_not_kept_is_named() -> None:
