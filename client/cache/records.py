@@ -16,11 +16,11 @@ for cache eviction", SOSP 2023), by bytes: a lookup takes no lock and moves noth
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, KeysView, Sequence
 from typing import NamedTuple
 
+from raftstorage.proto.system.shared_locks import shared_lock
 from raftstorage.proto.tids import Z64
 
 DEFAULT_BYTES = 64 << 20
@@ -118,7 +118,7 @@ class RecordCache:
     def __init__(self, max_bytes: int = DEFAULT_BYTES, remembered: int = REMEMBERED) -> None:
         self.max_bytes = max_bytes
         self._most_remembered = remembered
-        self._lock = threading.Lock()
+        self._lock = shared_lock()
         self._entries: dict[bytes, _Entry] = {}  # by oid, the newest
         self._small: deque[_Entry] = deque()
         self._main: deque[_Entry] = deque()

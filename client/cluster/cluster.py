@@ -5,7 +5,6 @@ The work is done on the process's client loop (loop.py, replicas.py).
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 import threading
@@ -46,7 +45,7 @@ from .feed import Feed
 from .introduction import introduction
 from .lines import TAKEN, Lines
 from .lookout import OtherSite
-from .loop import Arrival, LoopUse, Result, Waiter, run_in_loop, shared_loop
+from .loop import Arrival, LoopUse, Result, Waiter, await_in_loop, run_in_loop, shared_loop
 from .newest import OPEN_SECONDS, Newest
 from .piping import Pipe
 from .replica_stream import dial
@@ -264,7 +263,7 @@ class Cluster:
             with self._leaving():
                 self._closed = True
                 for task in run_in_loop(self._replicas.stop):
-                    asyncio.run_coroutine_threadsafe(task, self._loop).result(10.0)
+                    await_in_loop(task, 10.0)
             if self._embedded is not None:
                 self._embedded.close()
         finally:

@@ -18,7 +18,7 @@ from raftstorage.proto.net.channels import SOCKET, UNIX
 from ..flows.cluster_errors import DirectoryInUse, EmbeddedError
 from ..flows.policy import Call
 from .embedded_replica import Service
-from .loop import shared_loop
+from .loop import await_in_loop
 
 log = logging.getLogger(__name__)
 
@@ -116,11 +116,11 @@ class Embedded:
     def open(self, *, create: bool) -> None:
         """Returns when the directory can be used. EmbeddedError, DirectoryInUse."""
         self._create = create
-        asyncio.run_coroutine_threadsafe(self.find(), shared_loop()).result()
+        await_in_loop(self.find())
 
     def close(self) -> None:
         """The process's last one stops the node: all is on disk, and others may have the directory. OSError."""
-        asyncio.run_coroutine_threadsafe(self._leave(), shared_loop()).result()
+        await_in_loop(self._leave())
 
     @contextmanager
     def outlasting(self) -> Iterator[None]:

@@ -14,9 +14,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.system.lending import LendingLoop
@@ -237,6 +237,22 @@ def run_in_loop(function: Callable[[], T]) -> T:
         return waiter.wait(None)
     finally:
         use.end()
+
+
+def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+    """The result of `work`, as a task of the running loop. TimeoutError: the task goes on."""
+    waiter: Waiter[T] = Waiter()
+
+    async def run() -> None:
+        try:
+            waiter.set_result(await work)
+        except BaseException as error:
+            waiter.set_error(error)
+
+    loop = shared_loop()
+    tasks: list[asyncio.Task[None]] = []  # the loop itself keeps none alive
+    loop.call_soon_threadsafe(lambda: tasks.append(loop.create_task(run())))
+    return waiter.wait(timeout)
 
 
 def _in_child() -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import google_crc32c
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto.system.durable import sync
+from raftstorage.proto.system.shared_locks import shared_lock
 
 from ..flows.upload_flow import Chunk
 
@@ -41,7 +42,7 @@ class Pipe:
     """The loop calls `close` when the flow has ended."""
 
     def __init__(self) -> None:
-        self._news = threading.Condition()
+        self._news = threading.Condition(shared_lock())
         self._closed = False
 
     def close(self) -> None:

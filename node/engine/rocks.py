@@ -13,7 +13,6 @@ import errno
 import os
 import resource
 import shutil
-import threading
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -32,6 +31,7 @@ from raftstorage.node.engine.layout import FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.reclaiming import BLOB_BYTES, reclaim
 from raftstorage.node.engine.rocks_threads import database_closed, database_opens
 from raftstorage.node.engine.state import RETENTION, Engine
+from raftstorage.proto.system.shared_locks import shared_lock
 
 _PREFIXES = {family: bytes([position]) for position, family in enumerate(FAMILIES, 1)}
 #: Where data apart from its record begins: values that may be large.
@@ -152,8 +152,8 @@ class RocksStore:
         self._table_bytes = table
         self._closed = self._is_left = False
         self._unlooked = _LOOK_BYTES  # bytes written since `congested` has looked
-        self._flushing = threading.Lock()
-        self._reclaiming = threading.Lock()
+        self._flushing = shared_lock()
+        self._reclaiming = shared_lock()
         self._cursors: list[Cursor] = []
         _stores.add(self)
         self._unlogged = rocksdict.WriteOptions()

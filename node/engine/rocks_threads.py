@@ -3,16 +3,16 @@ forked after the last database was closed must not have them, or its children co
 
 from __future__ import annotations
 
-import threading
 import time
 from pathlib import Path
 
 import rocksdict
+from raftstorage.proto.system.shared_locks import shared_lock
 
 #: For threads that were told to end.
 PATIENCE_SECONDS = 1.0
 
-_lock = threading.Lock()
+_lock = shared_lock()
 _databases = 0
 
 

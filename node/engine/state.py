@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
@@ -27,6 +26,7 @@ from raftstorage.node.engine.sites import Sites
 from raftstorage.node.engine.verifying import Verifying
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.system.shared_locks import shared_lock
 
 #: An entry, its outcome, what is to be written for it, and what `Leftovers._clean` leaves.
 Decided = tuple[Entry, Applied, Any, tuple[int, Dropped] | None]
@@ -54,7 +54,7 @@ class Engine(Sites, Listing, Verifying):
     def __init__(self, store: KeyValueStore, retention: int = RETENTION) -> None:
         self._store = store
         self._retention = retention
-        self._durable = threading.Lock()  # flush() may be called in another thread than all else
+        self._durable = shared_lock()  # flush() may be called in another thread than all else
         try:
             self._read()
         except BaseException:

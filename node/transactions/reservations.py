@@ -6,13 +6,13 @@ all of them, and only one such transaction runs at a time: a million objects cos
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from itertools import chain
 
 from raftstorage.node.transactions.failures import busy
 from raftstorage.node.transactions.works import Claim, Work
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.system.shared_locks import shared_lock
 
 #: A thread that takes longer to reserve was interrupted by a signal handler, which may close the storage, and so
 #: wait for this one.
@@ -37,7 +37,7 @@ class Reservations:
         self.readers: dict[bytes, set[bytes]] = {}
         self.blocked: dict[bytes, deque[Work]] = {}
         self.wide: Work | None = None
-        self._changing = threading.Lock()
+        self._changing = shared_lock()
 
     def clear(self) -> None:
         self.writers.clear()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -10,6 +9,7 @@ from typing import NamedTuple
 
 from raftstorage.node.raft.types import Entry
 from raftstorage.node.wal import format as fmt
+from raftstorage.proto.system.shared_locks import shared_lock
 
 _OFFSET_BITS = 40
 _OFFSET_MASK = (1 << _OFFSET_BITS) - 1
@@ -47,7 +47,7 @@ class EntryIndex:
         self._recent: dict[int, Entry] = {}
         self._recent_low = 1
         self._recent_bytes = 0
-        self._lock = threading.Lock()
+        self._lock = shared_lock()
 
     @property
     def base(self) -> tuple[int, int]:

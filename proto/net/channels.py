@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import grpc
 import grpc.aio
 
+from ..system.shared_locks import shared_future
 from ..system.threads import original, start_thread
 from .calls import Channel, Connection, Dialled, Way, connect
 from .refusing import NOT_TAKEN, speaks_tls, why_refused
@@ -278,7 +279,7 @@ def _asked(host: str, family: int) -> _LookUp:
     key, now = _key(host, family), time.monotonic()
     look_up = _under_way.get(key)
     if look_up is None or (look_up.answer.done() and now - look_up.begun > KEEP_SECONDS):
-        look_up = _under_way[key] = _LookUp(now, Future())
+        look_up = _under_way[key] = _LookUp(now, shared_future())
         look_up.answer.set_running_or_notify_cancel()  # a dial that gives up does not cancel it for others
         answer = look_up.answer
         try:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import tempfile
-import threading
 from pathlib import Path
+
+from .shared_locks import shared_lock
 
 
 class Spool:
@@ -12,7 +13,7 @@ class Spool:
 
     def __init__(self, directory: Path | None = None) -> None:
         self._file = tempfile.TemporaryFile(dir=directory, buffering=0)  # noqa: SIM115 - it ends with this object
-        self._lock = threading.Lock()
+        self._lock = shared_lock()
         self.size = 0
 
     def __del__(self) -> None:

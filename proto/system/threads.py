@@ -1,6 +1,6 @@
 """Threads for event loops and for what blocks: real ones, also where gevent has made greenlets of Python's.
 
-A greenlet waits for them as it waits for others: gevent's locks, events and conditions work between threads.
+gevent's events work between threads. Its locks do not: see `shared_locks`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any
+
+#: The system's numbers of the running GreenThreads.
+_real: set[int] = set()
 
 
 def under_gevent() -> bool:
@@ -43,13 +46,21 @@ class GreenThread:
         original("_thread", "start_new_thread")(self._run, ())
 
     def _run(self) -> None:
+        number = threading.get_native_id()
+        _real.add(number)
         try:
             self._target()
         finally:
+            _real.discard(number)
             self._over.set()
 
     def join(self, timeout: float | None = None) -> None:
         self._over.wait(timeout)
+
+
+def in_real_thread() -> bool:
+    """Under gevent: whether this is a thread of `start_thread`, in which no greenlets take turns."""
+    return threading.get_native_id() in _real
 
 
 class Awake:

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -21,6 +21,7 @@ from greenlet import getcurrent
 from raftstorage.client.cluster import client_metrics, loop, replica_stream, replicas
 from raftstorage.ops import console
 from raftstorage.ops.command_error import CommandError
+from raftstorage.proto.system.shared_locks import shared_lock
 
 from tests.simulation.client import metrics
 from tests.simulation.node import EPOCH, KILLED
@@ -142,7 +143,7 @@ class Programs:
             time: _like(time, monotonic=now, perf_counter=now, time=lambda: EPOCH + now(), sleep=threads.sleep),
             threading: _like(threading, Thread=thread, **waits),
             _thread: _like(_thread, allocate_lock=threads.Lock),
-            asyncio: _like(asyncio, run_coroutine_threadsafe=_run_coroutine),
+            shared_lock: threads.Lock,
             random: _like(random, Random=lambda: random.Random(seeds.random())),
             loop.shared_loop: lambda lends=False: self.current.loop,
             loop.LoopUse: lambda: SimpleNamespace(end=lambda: None),
@@ -180,12 +181,6 @@ class _Log(logging.Logger):
 
 def _like(module: ModuleType, **others: object) -> object:
     return SimpleNamespace(**vars(module) | others)
-
-
-def _run_coroutine(work: Coroutine[Any, Any, None], on: SimLoop) -> object:
-    over = threads.Event()
-    on.create_task(work).add_done_callback(lambda task: over.set())
-    return SimpleNamespace(result=over.wait)
 
 
 def _told(error: BaseException | None) -> str:

@@ -91,6 +91,33 @@ awake = threads.Awake()
 threads.start_thread(look_up, "loop").join()
 awake.end()
 """
+#: A real thread takes a lock twice while a greenlet waits for it.
+TWICE = """
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from raftstorage.proto.system import shared_locks, threads
+
+lock, steps, done = shared_locks.shared_lock(), threads.new_queue(), threads.new_queue()
+
+def work():
+    while step := steps.get():
+        done.put(step())
+
+def in_thread(step):
+    steps.put(step)
+    return done.get()
+
+awake, thread = threads.Awake(), threads.start_thread(work, "loop")
+in_thread(lock.acquire)
+print(in_thread(threads.in_real_thread), threads.in_real_thread(), lock.acquire(False), lock.acquire(timeout=0.01))
+waiting = gevent.spawn(lock.acquire)
+gevent.idle()
+in_thread(lambda: (lock.release(), lock.acquire()))
+gevent.idle()
+in_thread(lock.release)
+print(waiting.get(timeout=20), lock.locked())
+"""
 EVENTLET = """
 import sys, warnings
 warnings.simplefilter("ignore")
@@ -111,6 +138,11 @@ def test_greenlets_of_gevent_wait_for_a_cluster_while_others_run(cluster: FakeCl
         [sys.executable, "-c", GEVENT, cluster.addresses, loop], capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stdout) == (0, 2 * "[5, 5, 5] True\n"), done.stderr
+
+
+def test_a_greenlet_gets_a_lock_that_a_real_thread_has_taken_twice() -> None:
+    done = subprocess.run([sys.executable, "-c", TWICE], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout) == (0, "True False False False\nTrue True\n"), done.stderr
 
 
 def test_names_are_found_where_threads_are_greenlets() -> None:

@@ -1,0 +1,54 @@
+"""A real thread that releases a lock of gevent's may wake nobody: so those of this package take none."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from raftstorage.ops.local import LocalCluster
+
+#: Prints where this package's real threads take a lock of gevent's.
+LOCKS = """
+from gevent import monkey
+monkey.patch_all()
+import os, sys, traceback, gevent.thread, ZODB, ZODB.blob
+from pathlib import Path
+from raftstorage.proto.system import threads
+
+def acquire(lock, *args, acquire=gevent.thread.LockType.acquire, **more):
+    if threads.in_real_thread():
+        by = next(each for each in traceback.extract_stack()[-2::-1] if not each.filename.endswith("threading.py"))
+        if Path(threads.__file__).parents[2] in Path(by.filename).parents or "/concurrent/futures/" in by.filename:
+            print(by)
+    return acquire(lock, *args, **more)
+
+gevent.thread.LockType.acquire = acquire
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
+
+first = ZODB.DB(ClientStorage(sys.argv[1], blob_dir=sys.argv[2] + "a"))
+with first.transaction() as connection:
+    connection.root.many = [PersistentMapping(data=os.urandom(100_000)) for _ in range(100)]
+    connection.root.blob = ZODB.blob.Blob(os.urandom(3 << 20))
+second = ZODB.DB(ClientStorage(sys.argv[1], blob_dir=sys.argv[2] + "b"))
+with second.transaction() as connection, connection.root.blob.open() as file:
+    print(sum(map(len, connection.root.many)), len(file.read()) >> 20)
+first.pack()
+first.close()
+second.close()
+"""
+
+
+@pytest.mark.parametrize("where", ["cluster", "directory"])
+def test_no_real_thread_takes_a_lock_of_gevent(
+    start_cluster: Callable[..., LocalCluster], disk_directory: Path, where: str
+) -> None:
+    place = f"embedded:{disk_directory}/data"
+    if where == "cluster":
+        place = start_cluster(nodes=1).addresses.replace("127.0.0.1", "localhost")  # a thread looks the name up
+    command = [sys.executable, "-c", LOCKS, place, str(disk_directory / "blobs")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout) == (0, "100 3\n"), done.stderr
