@@ -1,4 +1,4 @@
-"""A directory is moved, removed or copied as soon as its users have gone, or sooner: no database takes harm."""
+"""A directory is moved, removed or copied once its users have gone, or between writes: no database takes harm."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ def swap(place: str) -> Callable[[], Path]:
     path = directory(place)
     for name in "ab":  # it has tables, and its log is not all there is
         write(f"{place}.other", name)
+    open_database(place).close()  # a new one writes a table as it opens, and a write under way cannot be stopped
 
     def swap_() -> Path:
         old = path.rename(f"{path}.old")
