@@ -287,7 +287,13 @@ class Connection:
                 f"{name_of(type(obj), oid)} cannot be loaded: its connection is closed. Use it within its "
                 "transaction"
             )
-        if not self._in_use.acquire(blocking=self.is_shared):
+        try:
+            is_free = self._in_use.acquire(blocking=self.is_shared)
+        except BaseException:  # Ctrl-C, or a time limit, may come right behind the call
+            with contextlib.suppress(RuntimeError):
+                self._in_use.release()
+            raise
+        if not is_free:
             raise POSException.ConnectionStateError(
                 f"{name_of(type(obj), oid)} cannot be loaded: another thread is using its connection. Each thread "
                 "needs its own"

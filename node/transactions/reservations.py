@@ -92,12 +92,14 @@ class Reservations:
 
     def release(self, work: Claim) -> list[bytes]:
         """Gives back what it holds; returns the oids that others may wait for."""
-        if not self._changing.acquire(True, INTERRUPTED_SECONDS):
-            return self._release(work)
+        held: list[bool] = []
         try:
+            # One call takes the lock and notes that: Ctrl-C may hit this thread behind each call.
+            held.extend(map(self._changing.acquire, (True,), (INTERRUPTED_SECONDS,)))
             return self._release(work)
         finally:
-            self._changing.release()
+            if True in held:
+                self._changing.release()
 
     def _release(self, work: Claim) -> list[bytes]:
         if isinstance(work, Work) and work.wide:

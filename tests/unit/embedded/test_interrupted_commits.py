@@ -6,10 +6,18 @@ from __future__ import annotations
 import random
 import subprocess
 import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
+from types import FrameType
+from typing import Any
 
 import pytest
+from persistent.mapping import PersistentMapping
+from raftstorage.client import open as open_database
+from raftstorage.node.transactions.reservations import Reservations
+from raftstorage.node.transactions.works import Claim
 
 from tests.unit.embedded.sharer import sharing
 
@@ -116,6 +124,40 @@ for number in itertools.count(1):
 db.close()
 print(number)
 """
+
+
+def hit_behind_acquire(work: Callable[[], object], name: str) -> None:
+    """Ctrl-C comes as soon as the function `name` has taken a lock."""
+
+    def hit(frame: FrameType, event: str, called: Any) -> None:
+        if event == "c_return" and frame.f_code.co_name == name and called.__name__ in ("acquire", "extend"):
+            raise KeyboardInterrupt
+
+    sys.setprofile(hit)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            work()
+    finally:
+        sys.setprofile(None)
+
+
+def test_a_release_that_is_hit_lets_the_next_one_reserve() -> None:
+    """The node begins anew, but a vote may come before that."""
+    reservations, claim = Reservations(), Claim(None, b"id", b"", [b"oid"], [])
+    assert reservations.take(claim) is None
+    hit_behind_acquire(lambda: reservations.release(claim), "release")
+    assert not reservations._changing.locked()
+
+
+def test_a_load_that_is_hit_leaves_its_connection_to_the_next_thread(place: str) -> None:
+    with open_database(place) as db:
+        with db.transaction() as connection:
+            connection.root["mapping"] = PersistentMapping(a=1)
+        with db.transaction() as connection, ThreadPoolExecutor(1) as pool:
+            mapping = connection.root["mapping"]
+            mapping._p_deactivate()
+            hit_behind_acquire(mapping._p_activate, "_load_state")
+            assert pool.submit(dict, mapping).result() == {"a": 1}
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["lone", "shared"])
