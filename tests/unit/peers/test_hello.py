@@ -159,7 +159,8 @@ def test_a_node_that_lost_its_disk_is_refused_and_hears_why(
             def refused_often() -> bool:
                 for judge in judges:
                     false.send(judge.id, 1)
-                return all(refusals[judge.address] >= 4 for judge in judges)
+                # A judge's own dial may cut off the impostor's, which then does not hear that refusal.
+                return len(false.refused) >= 2 and all(refusals[judge.address] >= 4 for judge in judges)
 
             await until(refused_often)
             found = {each.node_id: each for each in false.refused}

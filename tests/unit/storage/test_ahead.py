@@ -18,6 +18,7 @@ from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.replica_stream import Connection
+from raftstorage.client.flows.policy import ReplicaTable
 from raftstorage.client.storage import ahead
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_MANY
@@ -48,8 +49,9 @@ def filled(cluster: Any) -> Any:
 
 
 @pytest.fixture
-def open_db(filled: Any) -> Iterator[Callable[..., ZODB.DB]]:
+def open_db(filled: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., ZODB.DB]]:
     """A database with an empty cache, whose loads are counted from then on."""
+    monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: 10.0)  # else a slow answer is asked for again
     opened: list[ZODB.DB] = []
 
     def open_(**options: Any) -> ZODB.DB:
