@@ -157,9 +157,10 @@ class Feed:
         try:
             with self.lock:
                 own, self._held_tid = self.held, tid
+                # Before the pump: the loop may accept an earlier change behind it, which the sink would never get.
+                arrived = self.accepted >= tid or self._own == (tid, self.accepted_era)
                 if self._error is not None or len(self._queue) != 1 or self._queue[0][0] != tid:
                     self._pump()
-                arrived = self.accepted >= tid or self._own == (tid, self.accepted_era)
                 if not arrived:
                     self.held = None
                     arrived = self._wait(lambda: self.accepted >= tid or self._was_left(tid), timeout)
