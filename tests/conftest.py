@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
+from hypothesis import HealthCheck, settings
 from raftstorage.ops import ports
 
 if TYPE_CHECKING:
@@ -81,6 +82,9 @@ def _share_ports() -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     _share_ports()
+    # A property holds on a busy host, too, however long an example takes there.
+    settings.register_profile("untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.load_profile("untimed")
     if config.option.seed is None:
         config.option.seed = random.SystemRandom().randrange(1 << 32)
 

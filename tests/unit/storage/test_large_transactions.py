@@ -84,6 +84,7 @@ def test_a_large_transaction_is_as_any_other(
     assert copy.load(p64(9)) == (written[p64(9)], tid)
 
     undone = undo(storage, tid)
+    other.cluster.feed.wait_for(undone, 60)
     with pytest.raises(KeyError):
         other.loadBefore(p64(9), after(undone))
     with pytest.raises(ConflictError):
