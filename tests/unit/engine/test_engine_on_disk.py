@@ -341,10 +341,11 @@ def test_a_child_does_not_wait_for_its_parents_threads(tmp_path: Path) -> None:
 
 def test_a_process_may_end_while_another_thread_flushes(tmp_path: Path) -> None:
     """As a script does that leaves an `embedded:` database open."""
-    done = subprocess.run(
-        [sys.executable, "-c", ENDS_IN_A_FLUSH, str(tmp_path / "db")], capture_output=True, text=True
-    )
-    assert (done.returncode, done.stderr) == (0, "")
+    for run in range(10):  # an end that does not wait aborts in less than half of them
+        done = subprocess.run(
+            [sys.executable, "-c", ENDS_IN_A_FLUSH, str(tmp_path / f"db{run}")], capture_output=True, text=True
+        )
+        assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("kind", [MemoryStore, RocksStore])
