@@ -317,8 +317,13 @@ def format_1(store: KeyValueStore) -> None:
 
 
 ENDS_IN_A_FLUSH = """
-import sys, threading
+import atexit, sys, threading
 from pathlib import Path
+
+@atexit.register  # the first one runs last
+def check():
+    assert not store._flushing.locked(), "the interpreter ends in the midst of the flush"
+
 from raftstorage.node.engine.rocks import RocksStore
 store = RocksStore(Path(sys.argv[1]))
 for number in range(16):
@@ -341,11 +346,10 @@ def test_a_child_does_not_wait_for_its_parents_threads(tmp_path: Path) -> None:
 
 def test_a_process_may_end_while_another_thread_flushes(tmp_path: Path) -> None:
     """As a script does that leaves an `embedded:` database open."""
-    for run in range(10):  # an end that does not wait aborts in less than half of them
-        done = subprocess.run(
-            [sys.executable, "-c", ENDS_IN_A_FLUSH, str(tmp_path / f"db{run}")], capture_output=True, text=True
-        )
-        assert (done.returncode, done.stderr) == (0, "")
+    done = subprocess.run(
+        [sys.executable, "-c", ENDS_IN_A_FLUSH, str(tmp_path / "db")], capture_output=True, text=True
+    )
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("kind", [MemoryStore, RocksStore])
