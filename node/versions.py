@@ -42,7 +42,8 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #:   10: site promotions in an order that clients can determine
 #:   11: a secondary site can switch to another source site
 #:   12: named databases; offloaded blobs; blob chunks of up to 1 MiB; the last of merged packs decides on GC
-FEATURE_LEVEL = 12
+#:   13: epoch history; the keep-garbage mark; restores in place; quotas
+FEATURE_LEVEL = 13
 #: Lowest cluster feature level that this release supports. 0 is a cluster from before feature levels existed.
 OLDEST_LEVEL = 0
 
