@@ -24,8 +24,8 @@ from raftstorage.proto.util.text import format_count, parse_size
 if TYPE_CHECKING:
     from raftstorage.client.backup.manifest import Archive
     from raftstorage.client.cluster import Cluster
-    from raftstorage.client.tier.offloader import PassResult
-    from raftstorage.client.tier.verify import Defect, Verification
+    from raftstorage.ops.tier.offloader import PassResult
+    from raftstorage.ops.tier.verify import Defect, Verification
 
 #: The text output lists at most this many objects; `--json` has all of them.
 MAX_LISTED_OBJECTS = 20
@@ -63,7 +63,7 @@ def _parse_size(given: Any) -> int:
 def _open(location: str, addresses: str, command: str, wait_timeout: float) -> Iterator[tuple[Cluster, Store]]:
     """Open the store and the default database, and turn the errors of both into CommandError."""
     from raftstorage.client.cluster.connect import open_cluster
-    from raftstorage.client.tier.errors import NodeCannotRead, TierError
+    from raftstorage.ops.tier.errors import NodeCannotRead, TierError
 
     check_addresses(addresses)
     nodes, name = split_database(addresses)
@@ -110,7 +110,7 @@ def offload(
     duration without a unit is in days. Run one offloader per cluster: a later one stops the earlier one.
     """
     from raftstorage.client.cluster.connect import open_cluster
-    from raftstorage.client.tier.offloader import DAY_SECONDS, Offloader, Settings
+    from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, Settings
 
     if follow and dry_run:
         raise CommandError("--dry-run cannot be combined with --follow", 2)
@@ -183,8 +183,8 @@ def _print_list(lines: Sequence[str]) -> None:
 
 
 def _verify(cluster: Cluster, store: Store, read: bool) -> Verification:
-    from raftstorage.client.tier.cluster import TierCluster
-    from raftstorage.client.tier.verify import verify
+    from raftstorage.ops.tier.cluster import TierCluster
+    from raftstorage.ops.tier.verify import verify
 
     with ProgressBars().track_count("verifying", "blobs") as update:
         return verify(
@@ -253,9 +253,9 @@ def repair(
 
     Only the objects that `blobs verify` reports are written, and only with a copy that has the right checksum.
     """
-    from raftstorage.client.tier.cluster import TierCluster
-    from raftstorage.client.tier.ownership import Ownership
-    from raftstorage.client.tier.repair import repair as repair_blob
+    from raftstorage.ops.tier.cluster import TierCluster
+    from raftstorage.ops.tier.ownership import Ownership
+    from raftstorage.ops.tier.repair import repair as repair_blob
 
     repaired: list[Defect] = []
     lost: list[Defect] = []
@@ -323,9 +323,9 @@ def adopt(
     This deletes nothing. After the next grace period, however, sweeps delete every object that this cluster does
     not need, including those that only another copy of the cluster needs.
     """
-    from raftstorage.client.tier.cluster import TierCluster
-    from raftstorage.client.tier.ownership import Ownership
-    from raftstorage.client.tier.sweep import count_unused
+    from raftstorage.ops.tier.cluster import TierCluster
+    from raftstorage.ops.tier.ownership import Ownership
+    from raftstorage.ops.tier.sweep import count_unused
 
     with _open(location, from_, "adopt", wait_timeout) as (cluster, store):
         tier = TierCluster(cluster)

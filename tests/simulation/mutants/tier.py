@@ -9,13 +9,13 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import IO, Any
 from unittest import mock
 
-from raftstorage.client.tier import offloader, transfer
-from raftstorage.client.tier.cluster import Epoch, TierCluster
-from raftstorage.client.tier.ownership import Ownership
-from raftstorage.client.tier.sweep import Sweep
 from raftstorage.node.engine.blob_store import blob_deletions
 from raftstorage.node.engine.tier import Tier
 from raftstorage.node.service.tier import TierHandlers
+from raftstorage.ops.tier import offloader, transfer
+from raftstorage.ops.tier.cluster import Epoch, TierCluster
+from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.ops.tier.sweep import Sweep
 from raftstorage.proto.tier import DEFAULT_FOLDER
 
 

@@ -17,15 +17,15 @@ from unittest import mock
 from raftstorage.client.blobs import cache
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.storage import blob_staging
-from raftstorage.client.tier import offloader, sweep
-from raftstorage.client.tier.cluster import TierCluster
-from raftstorage.client.tier.offloader import Offloader, Settings
-from raftstorage.client.tier.ownership import Ownership
-from raftstorage.client.tier.verify import verify
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.service import shared
 from raftstorage.node.service.tier_reader import Done, TierReader
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.tier import offloader, sweep
+from raftstorage.ops.tier.cluster import TierCluster
+from raftstorage.ops.tier.offloader import Offloader, Settings
+from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.ops.tier.verify import verify
 from raftstorage.proto.stores.interface import StoreError
 from raftstorage.proto.tier import DEFAULT_FOLDER, HALT_KEY
 

@@ -17,11 +17,11 @@ import ZODB
 from raftstorage.client import BlobDamaged, ClientDisconnected, ClientStorage, StorageBusy
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.client.tier.cluster import Epoch, TierCluster
-from raftstorage.client.tier.errors import NodeCannotRead, TierError
-from raftstorage.client.tier.ownership import Ownership
 from raftstorage.node.service import tier, tier_reader
 from raftstorage.ops.cli import app
+from raftstorage.ops.tier.cluster import Epoch, TierCluster
+from raftstorage.ops.tier.errors import NodeCannotRead, TierError
+from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Refused, StoreError, Unavailable

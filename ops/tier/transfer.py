@@ -8,9 +8,8 @@ from collections.abc import Callable, Sequence
 from typing import IO, TypeVar
 
 import google_crc32c
+from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.proto.stores.interface import Missing, Store, Unavailable
-
-from .cluster import OffloadedBlob
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

@@ -11,11 +11,10 @@ from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.restore import download_blob
 from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.ops.tier.cluster import OffloadedBlob
+from raftstorage.ops.tier.transfer import COPY_BYTES, upload
 from raftstorage.proto.stores.interface import Store
 from raftstorage.proto.tids import next_tid
-
-from .cluster import OffloadedBlob
-from .transfer import COPY_BYTES, upload
 
 log = logging.getLogger(__name__)
 

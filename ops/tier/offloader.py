@@ -20,19 +20,18 @@ from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
+from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
+from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.ops.tier.sweep import Sweep, SweepResult
+from raftstorage.ops.tier.transfer import find_defect, map_concurrently, upload
+from raftstorage.ops.tier.verify import verify
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.interface import File, Store, StoreError, Unavailable
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.tids import Z64, next_tid, previous_tid, timestamp_tid
 from raftstorage.proto.tier import MAX_MARKED_BLOBS, MAX_TEXT_CHARS, BlobKey, epoch_key
 from raftstorage.proto.util.text import format_count, sanitize_text
-
-from .cluster import Epoch, OffloadedBlob, TierCluster
-from .errors import Fenced, Halted, NodeCannotRead
-from .ownership import Ownership
-from .sweep import Sweep, SweepResult
-from .transfer import find_defect, map_concurrently, upload
-from .verify import verify
 
 log = logging.getLogger(__name__)
 

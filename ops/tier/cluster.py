@@ -12,11 +12,10 @@ from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.retry import Call
+from raftstorage.ops.tier.errors import Fenced, NodeCannotRead, TierError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import BLOB_TIER_LEVEL, MAX_TEXT_CHARS, TOKEN_BYTES, BlobKey
 from raftstorage.proto.util.text import sanitize_text
-
-from .errors import Fenced, NodeCannotRead, TierError
 
 #: How long to wait for a node to read the blob store. This exceeds the node's own timeout.
 CHECK_TIMEOUT_SECONDS = 10.0

@@ -14,6 +14,8 @@ from contextlib import suppress
 from typing import NamedTuple, NoReturn
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError
+from raftstorage.ops.tier.cluster import Epoch, TierCluster
+from raftstorage.ops.tier.errors import Halted, TierError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.interface import Exists, Missing, Store
 from raftstorage.proto.tier import (
@@ -28,9 +30,6 @@ from raftstorage.proto.tier import (
     parse_number,
 )
 from raftstorage.proto.util.text import sanitize_text
-
-from .cluster import Epoch, TierCluster
-from .errors import Halted, TierError
 
 #: OWNER, HALT and the epochs are far smaller than this.
 MAX_RECORD_BYTES = 4096

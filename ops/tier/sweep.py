@@ -15,6 +15,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import IO
 
+from raftstorage.ops.tier.cluster import Epoch, TierCluster
+from raftstorage.ops.tier.errors import Fenced
+from raftstorage.ops.tier.ownership import Owner, Ownership
+from raftstorage.ops.tier.transfer import COPY_BYTES
 from raftstorage.proto.stores.interface import File, Missing, Refused, Store, StoreError
 from raftstorage.proto.tier import (
     BLOBS_PREFIX,
@@ -25,11 +29,6 @@ from raftstorage.proto.tier import (
     parse_number,
     sweep_key,
 )
-
-from .cluster import Epoch, TierCluster
-from .errors import Fenced
-from .ownership import Owner, Ownership
-from .transfer import COPY_BYTES
 
 #: The ownership is checked again after this many deletions.
 DELETIONS_PER_CHECK = 100

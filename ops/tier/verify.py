@@ -8,11 +8,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
+from raftstorage.ops.tier.cluster import OffloadedBlob, TierCluster
+from raftstorage.ops.tier.transfer import find_defect, map_concurrently
 from raftstorage.proto.stores.interface import Archived, Missing, Store, StoreError
 from raftstorage.proto.tier import BLOBS_PREFIX, owner_key
-
-from .cluster import OffloadedBlob, TierCluster
-from .transfer import find_defect, map_concurrently
 
 #: The number of blobs that are checked between two reports of progress.
 BATCH_BLOBS = 64
