@@ -20,7 +20,7 @@ from raftstorage.proto.transport.tls import client_access
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage, Database
     from raftstorage.client.cluster import Cluster
-    from raftstorage.client.sites.sources import Source
+    from raftstorage.ops.sites.sources import Source
 
 _URI_PREFIX = "raftstorage://"
 
@@ -132,6 +132,6 @@ class ClusterConnections(ExitStack):
         if not is_backup(site):
             return self.open_cluster(site, tls)
         from raftstorage.client.backup.locations import open_store
-        from raftstorage.client.sites.sources import BackupSource
+        from raftstorage.ops.sites.sources import BackupSource
 
         return BackupSource(open_store(site.removeprefix(BACKUP_PREFIX)))

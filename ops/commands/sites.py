@@ -156,8 +156,8 @@ def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) 
 
 def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Connect, *, force: bool) -> None:
     """Make a fenced former primary accept writes again. Without `force`, explain the alternatives instead."""
-    from raftstorage.client.sites.fencing import find_primary
-    from raftstorage.client.sites.promote import force_promote
+    from raftstorage.ops.sites.fencing import find_primary
+    from raftstorage.ops.sites.promote import force_promote
 
     site, _ = find_primary(standing.site, connect)
     if not force:
@@ -179,7 +179,7 @@ def _replicate_rest_of_backup(
     clusters: ClusterConnections, cluster: Cluster, backup: str, following: bytes
 ) -> bytes:
     """Replicate the remaining transactions from the backup, and return the replication id to use from now on."""
-    from raftstorage.client.sites.replicator import EXPECTED_ERRORS, Replicator
+    from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, Replicator
 
     try:
         follower = Replicator(clusters.open_source(backup), cluster, backup)
@@ -207,9 +207,9 @@ def _promote_secondary(
     """
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.admin import set_site_role
-    from raftstorage.client.sites.fencing import NotPrimary, find_primary
-    from raftstorage.client.sites.promote import CatchUpFailed, SwitchoverSuperseded, new_takeover_id, switch_over
-    from raftstorage.client.sites.replicator import SwitchRefused, switch_source
+    from raftstorage.ops.sites.fencing import NotPrimary, find_primary
+    from raftstorage.ops.sites.promote import CatchUpFailed, SwitchoverSuperseded, new_takeover_id, switch_over
+    from raftstorage.ops.sites.replicator import SwitchRefused, switch_source
 
     takeover = new_takeover_id()
     try:
@@ -272,7 +272,7 @@ def _force_failover(
     is_source: bool,
 ) -> None:
     """Promote by force. `is_source` is False if `site` is not the site that this cluster replicates from."""
-    from raftstorage.client.sites.promote import force_promote
+    from raftstorage.ops.sites.promote import force_promote
 
     standing = force_promote(cluster, takeover, site, following)
     if standing.common == Z64:
@@ -296,8 +296,8 @@ def _fence_old_primary(
     """Fence the old primary site after a forced failover, or with `gone` record that it will never run again."""
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
-    from raftstorage.client.sites.fencing import NotPrimary
-    from raftstorage.client.sites.replicator import fence_old_primary
+    from raftstorage.ops.sites.fencing import NotPrimary
+    from raftstorage.ops.sites.replicator import fence_old_primary
     from raftstorage.proto.storage_pb2 import Stand
 
     if gone:
@@ -430,8 +430,8 @@ def follow(
         follow_database(site, to, is_wanted)
         return
     from raftstorage.client.cluster.catalog import Catalog
-    from raftstorage.client.sites.pairing import SiteCatalog
     from raftstorage.ops.sites.follow_all import ClusterFollower
+    from raftstorage.ops.sites.pairing import SiteCatalog
 
     for each in (to,) if is_backup(site) else (site, to):
         require_whole_cluster(each)
@@ -455,7 +455,7 @@ def _follow_database(
 ) -> None:
     """Replicate one database for as long as `is_wanted` returns True."""
     from raftstorage.client.cluster import Cluster
-    from raftstorage.client.sites.replicator import Replicator, reserve_as_secondary
+    from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
 
     name, reach = "raftstorage follow", partial(_connect_briefly, site_tls, wait_timeout)
 

@@ -1,1 +1,1 @@
-"""Replication and promotion of all databases of a cluster: `follow --all` and `promote --all`."""
+"""Asynchronous replication from a primary site to secondary sites, and switchover and failover between them."""

@@ -11,14 +11,14 @@ from typing import NamedTuple
 
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
-from raftstorage.client.sites.replicator import (
+from raftstorage.ops.errors import CommandError
+from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
+from raftstorage.ops.sites.replicator import (
     EXPECTED_ERRORS,
     MAX_BACKOFF_SECONDS,
     Connector,
     reserve_as_secondary,
 )
-from raftstorage.ops.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database
 
 log = logging.getLogger(__name__)

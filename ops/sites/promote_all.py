@@ -14,12 +14,12 @@ from typing import Any
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
-from raftstorage.client.sites.fencing import require_switchover_source
-from raftstorage.client.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
-from raftstorage.client.sites.promote import Switchover, new_takeover_id
-from raftstorage.client.sites.replicator import switch_source
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
+from raftstorage.ops.sites.fencing import require_switchover_source
+from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
+from raftstorage.ops.sites.promote import Switchover, new_takeover_id
+from raftstorage.ops.sites.replicator import switch_source
 from raftstorage.ops.terminal import echo
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
 from raftstorage.proto.sites import is_backup

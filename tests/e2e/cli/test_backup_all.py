@@ -18,9 +18,9 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.restore import restore_transactions
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.sites.pairing import SiteCatalog
 from raftstorage.ops.backups.restore import select_all
 from raftstorage.ops.local import LocalCluster, NodeProcess, free_ports
+from raftstorage.ops.sites.pairing import SiteCatalog
 from raftstorage.proto.tids import format_tid_time
 
 from tests.e2e.command_helpers import read_until

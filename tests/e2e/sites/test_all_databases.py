@@ -15,10 +15,10 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.backup_set import BackupSet
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.sites.promote import Switchover
-from raftstorage.client.sites.replicator import Replicator
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.local import LocalCluster, free_ports
+from raftstorage.ops.sites.promote import Switchover
+from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto.tids import parse_point_in_time
 from transaction.interfaces import TransientError
 

@@ -18,8 +18,8 @@ from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.sites.promote import force_promote, new_takeover_id, switch_over
-from raftstorage.client.sites.replicator import Replicator, fence_old_primary
+from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
+from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, timestamp_tid
 from transaction import TransactionManager

@@ -12,10 +12,10 @@ from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.cluster.invalidations import Discontinuity, InvalidationQueue
 from raftstorage.client.errors import CommitLostInFailover, CommitOutcomeUnknown
-from raftstorage.client.sites import fencing, promote, sources
-from raftstorage.client.sites.replicator import Replicator
 from raftstorage.node.engine.sites import Sites
 from raftstorage.node.engine.types import ApplyResult
+from raftstorage.ops.sites import fencing, promote, sources
+from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import storage_pb2 as pb
 
 

@@ -7,8 +7,8 @@ import itertools
 import re
 from functools import partial
 
-from raftstorage.client.sites import promote as promote_module  # noqa: F401 - commands import it late, and it has to be simulated
 from raftstorage.ops.commands.sites import follow, promote
+from raftstorage.ops.sites import promote as promote_module  # noqa: F401 - commands import it late, and it has to be simulated
 from raftstorage.proto.tids import Z64
 
 from tests.simulation.sites.oracle import Oracle

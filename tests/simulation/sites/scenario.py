@@ -13,8 +13,8 @@ from unittest import mock
 
 from raftstorage.client.blobs import cache
 from raftstorage.client.routing import payload
-from raftstorage.client.sites import replicator
 from raftstorage.client.storage import blob_staging, oids, restore, snapshot_reader
+from raftstorage.ops.sites import replicator
 
 from tests.simulation.node import PACK_WAIT_SECONDS
 from tests.simulation.sites.administrator import Administrator

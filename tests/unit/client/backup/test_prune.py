@@ -25,9 +25,9 @@ from raftstorage.client.backup.restore import restore_into
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Refused
 from raftstorage.client.backup.verify import verify
 from raftstorage.client.backup.writer import back_up
-from raftstorage.client.sites.replicator import Replicator
-from raftstorage.client.sites.sources import BackupSource
 from raftstorage.ops.cli import app
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.tids import format_tid_time
 from typer.testing import CliRunner
 from ZODB.POSException import UndoError

@@ -15,9 +15,9 @@ from raftstorage.client.backup.segment import PackEvent
 from raftstorage.client.backup.verify import verify
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import list_subscriptions, unsubscribe
-from raftstorage.client.sites.promote import force_promote, new_takeover_id, switch_over
-from raftstorage.client.sites.replicator import Replicator, fence_old_primary
 from raftstorage.node.service.subscriptions import SubscriptionHandlers
+from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
+from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import tid_to_seconds
 

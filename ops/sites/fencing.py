@@ -11,13 +11,12 @@ import hashlib
 from collections.abc import Callable
 from contextlib import suppress
 
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.sites import is_backup
-
-from ..cluster import Cluster
 
 #: The prefix of a fence id that identifies the successor cluster. Older releases use 16 random bytes as the id.
 _FENCE_ID_MARKER = b"for"

@@ -17,6 +17,8 @@ from typing import IO, Any, TypeAlias
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.restore import download_blob, group_transactions
 from raftstorage.client.backup.segment import Item, PackEvent
+from raftstorage.client.backup.stores import Store, Unavailable
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import (
     SiteRoleRefused,
     get_clock_and_site_role,
@@ -27,14 +29,11 @@ from raftstorage.client.cluster.blobs import download
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.snapshot_reader import SnapshotReader, transaction_pages
+from raftstorage.client.zodb import TransactionRecord
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.tids import Z64, next_tid
-
-from ..backup.stores import Store, Unavailable
-from ..cluster import Cluster
-from ..zodb import TransactionRecord
 
 #: A transaction, a pack event, or a tid. A tid means that the source was packed up to it before the secondary site
 #: caught up, so the replicated state is consistent only from that tid on.

@@ -9,21 +9,25 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.restore import restore_all
+from raftstorage.client.zodb import POSException
+from raftstorage.ops.sites.fencing import (
+    NotPrimary,
+    fence_after_failover,
+    is_fenced_for,
+    require_switchover_source,
+)
+from raftstorage.ops.sites.sources import ClusterSource, Event, Source, TransactionBatch
 from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import sanitize_text
-
-from ..cluster import Cluster
-from ..zodb import POSException
-from .fencing import NotPrimary, fence_after_failover, is_fenced_for, require_switchover_source
-from .sources import ClusterSource, Event, Source, TransactionBatch
 
 log = logging.getLogger(__name__)
 

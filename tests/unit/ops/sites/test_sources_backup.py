@@ -18,15 +18,15 @@ from raftstorage.client.backup.prune import Retention, prune
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
-from raftstorage.client.sites.replicator import Replicator
-from raftstorage.client.sites.sources import BackupSource
 from raftstorage.ops.connect import normalize_site
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 from ZODB.POSException import ReadOnlyError, UndoError
 
 from tests.unit.client.backup.conftest import bucket, s3  # noqa: F401 - fixtures
-from tests.unit.client.sites.helpers import records
+from tests.unit.ops.sites.helpers import records
 
 
 class BackedUpSite:

@@ -14,13 +14,12 @@ from raftstorage.client.backup.backup_set import BackupSet
 from raftstorage.client.backup.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.errors import NoSuchDatabase
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.channels import CommandAccess
-
-from ..cluster import Cluster
 
 
 class SiteDatabase(NamedTuple):

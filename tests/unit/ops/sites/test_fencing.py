@@ -12,14 +12,14 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role, subscribe
-from raftstorage.client.sites import promote as promote_module
-from raftstorage.client.sites.fencing import NotPrimary, addresses_of
-from raftstorage.client.sites.promote import force_promote, new_takeover_id
-from raftstorage.client.sites.replicator import Replicator, fence_old_primary
-from raftstorage.client.sites.sources import BackupSource
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.commands.sites import _promote_secondary
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.sites import promote as promote_module
+from raftstorage.ops.sites.fencing import NotPrimary, addresses_of
+from raftstorage.ops.sites.promote import force_promote, new_takeover_id
+from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
+from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
 

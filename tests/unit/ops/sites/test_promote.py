@@ -12,11 +12,11 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.errors import ClientDisconnected
-from raftstorage.client.sites.promote import CatchUpFailed, force_promote, new_takeover_id, switch_over
-from raftstorage.client.sites.replicator import Replicator, fence_old_primary, reserve_as_secondary
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.commands.sites import EXIT_NO_RESPONSE, _promote_secondary
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.sites.promote import CatchUpFailed, force_promote, new_takeover_id, switch_over
+from raftstorage.ops.sites.replicator import Replicator, fence_old_primary, reserve_as_secondary
 from raftstorage.proto import SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.POSException import ReadOnlyError
@@ -208,7 +208,7 @@ def test_completed_promotion_is_not_reported_as_failed(
         switch_over(site, secondary, where, takeover if is_own else new_takeover_id())
         raise ClientDisconnected("no leader answered")
 
-    monkeypatch.setattr("raftstorage.client.sites.promote.switch_over", fails_late)
+    monkeypatch.setattr("raftstorage.ops.sites.promote.switch_over", fails_late)
     with nullcontext() if is_own else pytest.raises(CommandError, match="another command"):
         _promote_secondary(
             secondary,
@@ -282,7 +282,7 @@ def test_stalled_command_does_not_undo_a_later_switchover(
         return set_site_role(cluster, request, level)
 
     for module in ("replicator", "promote"):
-        monkeypatch.setattr(f"raftstorage.client.sites.{module}.set_site_role", set_role_late)
+        monkeypatch.setattr(f"raftstorage.ops.sites.{module}.set_site_role", set_role_late)
     reach = unreachable if stalls_at == "open" else lambda: site
     with pytest.raises(
         (CommandError, SiteRoleRefused), match=r"stale request|in the meantime|since this command started"
@@ -310,7 +310,7 @@ def test_stalled_command_does_not_fence_a_site_that_was_promoted_again(
         return set_site_role(cluster, request)
 
     reserve_as_secondary(secondary, "there:1")
-    monkeypatch.setattr("raftstorage.client.sites.promote.set_site_role", set_role_late)
+    monkeypatch.setattr("raftstorage.ops.sites.promote.set_site_role", set_role_late)
     with pytest.raises(CommandError, match="since this command started"):
         _promote_secondary(
             secondary, lambda: site, "there:1", set_site_role(secondary).following, without_answer=True, gone=False

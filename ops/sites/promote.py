@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, copy_subscriptions, set_site_role, unsubscribe
 from raftstorage.client.errors import ClusterError
+from raftstorage.ops.sites.fencing import addresses_of, fence_id, require_switchover_source
+from raftstorage.ops.sites.replicator import Replicator, subscriber_name
 from raftstorage.proto import storage_pb2 as pb
-
-from ..cluster import Cluster
-from .fencing import addresses_of, fence_id, require_switchover_source
-from .replicator import Replicator, subscriber_name
 
 
 class CatchUpFailed(ClusterError):

@@ -10,16 +10,16 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.sites.replicator import Replicator
-from raftstorage.client.sites.sources import read_events
 from raftstorage.client.storage import snapshot_reader
 from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import read_events
 from raftstorage.proto.tids import Z64, next_tid, tid_to_seconds
 from ZODB.utils import z64
 
 from tests.support.commits import commit, commit_blob
-from tests.unit.client.sites.helpers import records
+from tests.unit.ops.sites.helpers import records
 
 
 @pytest.fixture
