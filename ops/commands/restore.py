@@ -43,7 +43,12 @@ def restore(
     restoring it, open "backup:LOCATION?at=TIME".
     """
     from raftstorage.client.backup.restore import is_empty_directory
-    from raftstorage.ops.backups.restore import restore_to_cluster, restore_to_directory, select_all, select_one
+    from raftstorage.ops.backups.restore_targets import (
+        restore_to_cluster,
+        restore_to_directory,
+        select_all,
+        select_one,
+    )
     from raftstorage.ops.backups.single import format_point_in_time
 
     if (directory is None) == (not to):

@@ -18,7 +18,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.restore import restore_transactions
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.backups.restore import select_all
+from raftstorage.ops.backups.restore_targets import select_all
 from raftstorage.ops.local import LocalCluster, NodeProcess, free_ports
 from raftstorage.ops.sites.pairing import SiteCatalog
 from raftstorage.proto.tids import format_tid_time
