@@ -1,1 +1,1 @@
-"""Backup and restore. A backup stores a database's transactions in immutable files, in a directory or a bucket."""
+"""The backup format and its reader. A backup stores transactions in immutable files, on disk or in a bucket."""

@@ -8,18 +8,18 @@ from itertools import chain
 from typing import Any
 
 import typer
-from raftstorage.client.backup.backup_set import BackupSet, Member, is_backup_set
-from raftstorage.client.backup.cuts import Cut
-from raftstorage.client.backup.job import RETRY_SECONDS
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
-from raftstorage.client.backup.prune import Retention
-from raftstorage.client.backup.set_job import BackupSetJob, PassResult
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.admin.databases import Outcome, list_names, require_whole_cluster
 from raftstorage.ops.backups import single
+from raftstorage.ops.backups.backup_set import BackupSet, Member, is_backup_set
+from raftstorage.ops.backups.cuts import Cut
+from raftstorage.ops.backups.job import RETRY_SECONDS
+from raftstorage.ops.backups.prune import Retention
+from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.ops.terminal import echo, print_json

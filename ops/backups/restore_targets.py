@@ -8,15 +8,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from raftstorage.client.backup.backup_set import BackupSet, RestorePoint, is_backup_set
-from raftstorage.client.backup.cluster_restore import restore_database, restore_databases
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.restore import build_directory, restore_into
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.diagnostics.overview import format_size
+from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
+from raftstorage.ops.backups.cluster_restore import restore_database, restore_databases
+from raftstorage.ops.backups.restore import build_directory, restore_into
 from raftstorage.ops.backups.single import open_archive, track_restore
 from raftstorage.ops.errors import require_node
 from raftstorage.ops.local import LocalCluster

@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
-from raftstorage.client.backup import verify
-from raftstorage.client.backup.job import record_test_restore
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.client.backup.prune import Preview
-from raftstorage.client.backup.restore import run_test_restore
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.backup.writer import Progress
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.databases import Outcome
+from raftstorage.ops.backups import verify
+from raftstorage.ops.backups.job import record_test_restore
+from raftstorage.ops.backups.prune import Preview
+from raftstorage.ops.backups.restore import run_test_restore
+from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.ops.terminal import echo

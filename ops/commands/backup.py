@@ -81,13 +81,13 @@ def make(
     All runs to the same location form one backup, which can be restored to any point in time that it covers.
     Bucket credentials are read from the environment, as in the cloud provider's own tools.
     """
-    from raftstorage.client.backup.backup_set import find_enclosing_set, is_backup_set
-    from raftstorage.client.backup.job import FilesLost, open_backup_job
     from raftstorage.client.backup.locations import open_store
     from raftstorage.client.backup.manifest import Archive
-    from raftstorage.client.backup.prune import parse_retention
-    from raftstorage.client.backup.writer import Progress
     from raftstorage.ops.backups import all_databases, single
+    from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
+    from raftstorage.ops.backups.job import FilesLost, open_backup_job
+    from raftstorage.ops.backups.prune import parse_retention
+    from raftstorage.ops.backups.writer import Progress
     from raftstorage.ops.connect import check_addresses
 
     def print_progress(done: Progress) -> None:
@@ -214,10 +214,10 @@ def prune(
     Nothing is dropped unless every retained point can be restored. Files that are no longer needed are deleted by
     the next prune that runs at least six hours later.
     """
-    from raftstorage.client.backup import prune as prune_module
-    from raftstorage.client.backup.backup_set import find_enclosing_set
     from raftstorage.client.backup.locations import open_store
     from raftstorage.ops.backups import all_databases, single
+    from raftstorage.ops.backups import prune as prune_module
+    from raftstorage.ops.backups.backup_set import find_enclosing_set
 
     rules = prune_module.parse_retention(keep)
     if enclosing := find_enclosing_set(open_store(place)):

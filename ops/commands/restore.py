@@ -42,7 +42,7 @@ def restore(
     can then join it. An interrupted restore with --to resumes when you run it again. To read a backup without
     restoring it, open "backup:LOCATION?at=TIME".
     """
-    from raftstorage.client.backup.restore import is_empty_directory
+    from raftstorage.ops.backups.restore import is_empty_directory
     from raftstorage.ops.backups.restore_targets import (
         restore_to_cluster,
         restore_to_directory,

@@ -216,8 +216,8 @@ def _is_backup_of(backup: BackupStorage, storage: Any) -> bool:
     A restored or imported database has a new timeline id, but still has the backup's last transaction. If a pack
     may have removed that transaction, any revision that both have in common counts.
     """
-    from raftstorage.client.backup.source_site import database_names
     from raftstorage.client.zodb import POSException
+    from raftstorage.ops.backups.source_site import database_names
 
     if backup.timeline_ids & database_names(storage.cluster):
         return True

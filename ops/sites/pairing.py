@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-from raftstorage.client.backup.backup_set import BackupSet
-from raftstorage.client.backup.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.errors import NoSuchDatabase
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.tids import Z64

@@ -15,7 +15,6 @@ from functools import partial
 from typing import IO, Any, TypeAlias
 
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
-from raftstorage.client.backup.restore import download_blob, group_transactions
 from raftstorage.client.backup.segment import Item, PackEvent
 from raftstorage.client.backup.stores import Store, Unavailable
 from raftstorage.client.cluster import Cluster
@@ -30,6 +29,7 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.snapshot_reader import SnapshotReader, transaction_pages
 from raftstorage.client.zodb import TransactionRecord
+from raftstorage.ops.backups.restore import download_blob, group_transactions
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name

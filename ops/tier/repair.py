@@ -8,9 +8,9 @@ from typing import IO
 
 import google_crc32c
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.client.backup.restore import download_blob
 from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.ops.backups.restore import download_blob
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload
 from raftstorage.proto.stores.interface import Store

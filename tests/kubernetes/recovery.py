@@ -13,7 +13,7 @@ from tests.kubernetes import manual
 from tests.kubernetes.api import Object
 from tests.kubernetes.machine import ADDRESS, eventually
 from tests.kubernetes.release import NAMESPACE, Release
-from tests.unit.client.backup.real_stores import seaweedfs
+from tests.unit.ops.backups.real_stores import seaweedfs
 
 HTTPS_PORT = 8443
 

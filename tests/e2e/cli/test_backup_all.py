@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 from persistent.mapping import PersistentMapping
-from raftstorage.client.backup import cluster_restore, restore, set_job
-from raftstorage.client.backup.backup_set import BackupSet
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.restore import restore_transactions
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.ops.backups import cluster_restore, restore, set_job
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.restore import restore_transactions
 from raftstorage.ops.backups.restore_targets import select_all
 from raftstorage.ops.local import LocalCluster, NodeProcess, free_ports
 from raftstorage.ops.sites.pairing import SiteCatalog

@@ -19,7 +19,7 @@ from tests.e2e.membership import SECONDS
 from tests.e2e.nemesis import network
 from tests.e2e.nemesis.network import Namespaces
 from tests.e2e.pods import NAME, Pods, command, task_pod
-from tests.unit.client.backup.object_store import ObjectStore
+from tests.unit.ops.backups.object_store import ObjectStore
 
 ADDRESS = f"{NAME}.db.svc.cluster.local:7441"
 

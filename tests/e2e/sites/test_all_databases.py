@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import ZODB
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.client.backup.backup_set import BackupSet
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.local import LocalCluster, free_ports
 from raftstorage.ops.sites.promote import Switchover

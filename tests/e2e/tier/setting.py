@@ -18,7 +18,7 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import LocalCluster
 
-from tests.unit.client.backup.real_stores import seaweedfs
+from tests.unit.ops.backups.real_stores import seaweedfs
 
 MB = 1_000_000
 COMMAND = [sys.executable, "-m", "raftstorage.ops.child", "raftstorage.ops.cli"]

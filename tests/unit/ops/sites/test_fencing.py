@@ -7,12 +7,12 @@ from contextlib import ExitStack, closing
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.backup.job import BackupJob
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role, subscribe
 from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.commands.sites import _promote_secondary
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.sites import promote as promote_module

@@ -11,13 +11,13 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage, Database
 from raftstorage.client import open as open_database
-from raftstorage.client.backup.job import open_backup_job
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.client.backup.prune import Retention, prune
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.ops.backups.job import open_backup_job
+from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.connect import normalize_site
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
@@ -25,7 +25,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 from ZODB.POSException import ReadOnlyError, UndoError
 
-from tests.unit.client.backup.conftest import bucket, s3  # noqa: F401 - fixtures
+from tests.unit.ops.backups.conftest import bucket, s3  # noqa: F401 - fixtures
 from tests.unit.ops.sites.helpers import records
 
 

@@ -1,0 +1,326 @@
+"""A backup set: the backups of all databases of a cluster, and the points in time that they have in common.
+
+The default database's backup is at the set's location, and each named database has an ordinary backup in
+`databases/ID/`. A restore of the set follows a cut (see `cuts.py`), so that no transaction is split.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from collections.abc import Callable, Sequence
+from datetime import datetime
+from functools import reduce
+from typing import NamedTuple, TypeAlias
+
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, parse_point
+from raftstorage.client.backup.stores import BackupError, Store
+from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles
+from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
+from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.tids import (
+    MAX_TID,
+    Z64,
+    format_tid_time,
+    next_tid,
+    previous_tid,
+    timestamp_tid,
+)
+
+log = logging.getLogger(__name__)
+
+DATABASES = "databases"
+#: The id of a named database. The default database has the id "" in a set.
+DATABASE_ID = re.compile(r"[0-9a-f]{32}")
+
+#: Inclusive ranges of tids, in ascending order.
+Ranges: TypeAlias = "list[tuple[bytes, bytes]]"
+
+
+class Member(NamedTuple):
+    """A database with a backup in the set. `is_dropped` means that earlier cuts have it, but not the latest."""
+
+    id: str
+    name: str
+    is_dropped: bool
+
+
+class RestorePoint(NamedTuple):
+    """What to restore into one database. `point` is as from `Archive.resolve_point`, or Z64 for no data."""
+
+    name: str
+    archive: Archive
+    point: bytes
+
+
+def is_backup_set(store: Store) -> bool:
+    """Return whether `backup --all` has written to this location."""
+    return any(name == DATABASES or name.startswith(CUT) for name in store.names())
+
+
+def find_enclosing_set(store: Store) -> str | None:
+    """Return the location of the backup set that has `store` as the backup of a named database, or None."""
+    location = store.name if "://" in store.name else os.path.realpath(store.name)
+    found = re.fullmatch(rf"(.+)/{DATABASES}/{DATABASE_ID.pattern}", location)
+    return found[1] if found else None
+
+
+class BackupSet:
+    """The backup set in `store`. For `skip_corrupt`, see `Archive`. All methods can raise BackupError."""
+
+    def __init__(self, store: Store, *, skip_corrupt: bool = False) -> None:
+        self.store = store
+        self.cuts = CutFiles(store)
+        self._skip_corrupt = skip_corrupt
+        self._archives: dict[str, Archive] = {}
+
+    def location(self, database_id: str) -> str:
+        """Return the location of a database's backup."""
+        return f"{self.store.name}/{DATABASES}/{database_id}" if database_id else self.store.name
+
+    def archive(self, database_id: str) -> Archive:
+        """Return a database's backup, which may not have been started yet."""
+        if database_id not in self._archives:
+            store = open_store(self.location(database_id)) if database_id else self.store
+            self._archives[database_id] = Archive(store, skip_corrupt=self._skip_corrupt)
+        return self._archives[database_id]
+
+    def list_ids(self) -> list[str]:
+        """Return the ids of the named databases that have a directory in the set."""
+        return sorted(filter(DATABASE_ID.fullmatch, open_store(f"{self.store.name}/{DATABASES}").names()))
+
+    def latest_cut(self) -> Cut | None:
+        return next(self.cuts.read_all(skip_corrupt=self._skip_corrupt), None)
+
+    def require_latest_cut(self) -> Cut:
+        cut = self.latest_cut()
+        if cut is None:
+            raise BackupError(
+                f"{self.store.name} has no point in time that is consistent across its databases: no "
+                "`raftstorage backup --all` has completed there. Restore each database with --storage"
+            )
+        return cut
+
+    def members(self) -> list[Member]:
+        """Return the databases under their latest names: the default one first, and the dropped ones last."""
+        cuts = list(self.cuts.read_all(skip_corrupt=True))
+        names = {database_id: name for cut in reversed(cuts) for database_id, name in cut.names.items()}
+        current = cuts[0].names if cuts else {}
+        found = []
+        for database_id in dict.fromkeys(["", *current, *self.list_ids()]):
+            name = names.get(database_id) or self.archive(database_id).manifest.name
+            is_dropped = database_id in names and database_id not in current
+            found.append(Member(database_id, name or database_id or DEFAULT_DATABASE, is_dropped))
+        return sorted(found, key=lambda each: (each.is_dropped, bool(each.id), each.name))
+
+    def find(self, name: str) -> Archive:
+        """Return the backup of the database with this name or id. An existing database precedes a dropped one.
+
+        Raises ValueError if there is no such database, or if the name is ambiguous.
+        """
+        if name == DEFAULT_DATABASE:
+            return self.archive("")
+        members = self.members()
+        named = [each for each in members if name in (each.id, each.name)]
+        named = [each for each in named if not each.is_dropped] or named
+        if not named:
+            known = ", ".join(each.name for each in members)
+            raise ValueError(f"{self.store.name} has no backup of a database {name!r}. It has: {known}")
+        if len(named) > 1:
+            ids = ", ".join(each.id for each in named)
+            raise ValueError(f"several databases in {self.store.name} were named {name!r}: give an id ({ids})")
+        return self.archive(named[0].id)
+
+    def added_since(self, cut: Cut) -> list[Member]:
+        """Return the databases that are in no cut yet, because the runs that saved them did not complete."""
+        added = (each for each in self.members() if not (each.is_dropped or each.id in cut.names))
+        manifests = ((each, self.archive(each.id).manifest) for each in added)
+        return [each for each, saved in manifests if max(saved.database_time, saved.complete_until) >= cut.time]
+
+    def resolve(self, at: str | bytes | datetime | None) -> list[RestorePoint]:
+        """Return the state of each database at a point in time, the default database first.
+
+        The databases and their names are those of the first cut from that time on. `at` is as for
+        `Archive.resolve_point`. Raises NoSuchMoment if any database cannot be restored to that point, or if `at`
+        is None and the latest state may have split transactions. For an explicit time, that is only a warning.
+        """
+        latest = cut = self.require_latest_cut()
+        requested = MAX_TID if at is None else self._check_not_future(latest, at)
+        for older in self.cuts.read_all():
+            if timestamp_tid(older.time) < requested:
+                self._warn_of_dropped(older, cut)
+                break
+            if requested <= older.split_after:
+                cut = older
+        if requested > cut.split_after:
+            _report_split(cut, is_accepted=at is not None)
+        found = []
+        for entry in self._available_entries(cut, latest):
+            archive = self.archive(entry.id)
+            if not archive.manifest.number:
+                raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
+            point = self.stored_point(entry, requested)
+            if point is None:
+                reason = f"a pack or prune has removed that point in time from the database {entry.name}"
+                raise NoSuchMoment(self._describe_gap(min(requested, latest.last), reason))
+            found.append(RestorePoint(entry.name, archive, point))
+        if latest.last != Z64 and at is not None and all(each.point == Z64 for each in found):
+            raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))
+        for database_id in cut.names.keys() - {each.id for each in self._available_entries(cut, latest)}:
+            log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
+        return found
+
+    def describe_omissions(self, restored: Sequence[RestorePoint], at: str | None) -> list[str]:
+        """Describe the saved transactions up to the time `at` that `restored`, a result of `resolve`, leaves out.
+
+        A run saves each database up to its latest transaction, so a backup can be ahead of the latest cut.
+        """
+        requested = MAX_TID if at is None else parse_point(at)[0]
+        added = self.added_since(self.require_latest_cut())
+        omissions = []
+        for name, archive, point in [*restored, *((each.name, self.archive(each.id), Z64) for each in added)]:
+            saved = archive.last_transaction(archive.latest_state(min(requested, archive.manifest.last)))
+            if point < saved <= requested:
+                what = "all transactions" if point == Z64 else f"the transactions after {format_tid_time(point)}"
+                omissions.append(
+                    f"this restore leaves out {what} of the database {name}, which the backup has up to "
+                    f"{format_tid_time(saved)}, because no run has saved all databases that far. To get them, "
+                    f"restore {archive.store.name} on its own"
+                )
+        return omissions
+
+    def _check_not_future(self, latest: Cut, at: str | bytes | datetime) -> bytes:
+        requested, is_tid = parse_point(at)
+        if requested > latest.end:
+            problem = f"the backup of all databases is complete only up to {format_tid_time(latest.end)}"
+            if is_tid or requested > timestamp_tid(latest.time + FUTURE_TOLERANCE_SECONDS):
+                raise NoSuchMoment(
+                    f"{problem}: back up again, or omit the time to get that state. Single databases may have "
+                    "later transactions: see `raftstorage backup list`"
+                )
+            log.warning("%s: restoring that state", problem)
+        return requested
+
+    def _available_entries(self, cut: Cut, latest: Cut) -> list[CutEntry]:
+        """Return the entries of `cut`, except for dropped databases whose backup the operator has deleted."""
+        current = latest.names
+        return [each for each in cut.databases if each.id in current or self.archive(each.id).manifest.number]
+
+    @staticmethod
+    def _warn_of_dropped(older: Cut, cut: Cut) -> None:
+        for database_id in older.names.keys() - cut.names.keys():
+            log.warning(
+                "warning: the database %s is not restored, because it was dropped before the next backup run. To "
+                "include it, restore to %s, or restore it alone with --storage %s",
+                older.names[database_id],
+                format_tid_time(timestamp_tid(older.time)),
+                database_id,
+            )
+
+    def stored_point(self, entry: CutEntry, requested: bytes = MAX_TID) -> bytes | None:
+        """Return the tid under which the backup stores a database's state, or None if it lacks that state."""
+        point = min(requested, entry.last)
+        if point == Z64 or point < entry.first:
+            return Z64
+        found = self.archive(entry.id).latest_state(point)
+        return found if found >= point else None
+
+    def common_ranges(self) -> Ranges:
+        """Return the points in time that `resolve` accepts without the risk of a split, up to the latest cut."""
+        cuts = list(self.cuts.read_all())
+        stored: dict[str, Ranges] = {}
+        found: Ranges = []
+        firsts = [each.first for cut in cuts for each in cut.databases if each.last != Z64]
+        begin = min(firsts, default=Z64)
+        for cut in reversed(cuts):
+            end = min(cut.end, cut.split_after) if cut is cuts[0] else cut.consistent_until
+            accepted = []
+            for entry in self._available_entries(cut, cuts[0]):
+                if entry.id not in stored:
+                    stored[entry.id] = _stored_ranges(self.archive(entry.id))
+                accepted.append(_accepted_ranges(entry, stored[entry.id]))
+            found += reduce(_intersect, accepted, [(begin, end)])
+            begin = max(begin, next_tid(end))
+        return _merge(found) if firsts else []
+
+    def _describe_gap(self, point: bytes, reason: str) -> str:
+        ranges = self.common_ranges()
+        nearest = [high for _, high in ranges if high < point][-1:] + [low for low, _ in ranges if low > point][:1]
+        times = " and ".join(f"{format_tid_time(tid)} ({tid.hex()})" for tid in nearest)
+        advice = f"The nearest points that all databases have: {times}" if nearest else "Use --storage instead"
+        return f"cannot restore all databases to {format_tid_time(point)}: {reason}. {advice}"
+
+    def prune(
+        self,
+        cut: Cut,
+        entry: CutEntry,
+        keep: Retention,
+        now: float | None = None,
+        *,
+        after_run: bool = False,
+        on_progress: Callable[[int, int], object] = lambda *_: None,
+    ) -> None:
+        """Prune one database of the latest cut. See `prune.prune` for the arguments.
+
+        Retention counts back from the cut in every database, and the cut itself stays, so that all databases keep
+        the same points in time.
+        """
+        now = min(time.time() if now is None else now, cut.time)
+        archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after)
+        prune(archive, keep, now, after_run=after_run, keep_from=keep_from, on_progress=on_progress)
+
+    def preview(self, cut: Cut, entry: CutEntry, keep: Retention) -> Preview:
+        """Work out what `prune` would do, without changing the backup."""
+        keep_from = min(entry.last, cut.split_after)
+        return preview(self.archive(entry.id), keep, min(time.time(), cut.time), keep_from=keep_from)
+
+
+def _report_split(cut: Cut, *, is_accepted: bool) -> None:
+    """Warn that a restore may split transactions, or raise NoSuchMoment unless the operator has accepted that."""
+    time_ = format_tid_time(cut.split_after)
+    problem = (
+        "the backup was made at a secondary site, which replicates each database independently, so a transaction "
+        f"{'' if cut.split_after == Z64 else f'after {time_} '}may be in only some of the databases it changed"
+    )
+    if not is_accepted:
+        consistent = "" if cut.split_after == Z64 else f"For a consistent state, pass --at {time_}. "
+        raise NoSuchMoment(
+            f"cannot restore the latest state consistently: {problem}. {consistent}To restore everything "
+            f"regardless, pass --at {format_tid_time(cut.end)}"
+        )
+    log.warning("warning: %s", problem)
+
+
+def _stored_ranges(archive: Archive) -> Ranges:
+    """Return the points in time that an archive has. A range begins as early as `Archive.latest_state` allows."""
+    found = []
+    for low, high in archive.manifest.ranges():
+        previous = archive.last_transaction(low)
+        found.append((low if previous == Z64 else previous, high))
+    return found
+
+
+def _accepted_ranges(entry: CutEntry, stored: Ranges) -> Ranges:
+    """Return the requested times for which `BackupSet.stored_point` finds a state."""
+    if entry.last == Z64:
+        return [(Z64, MAX_TID)]
+    found = [(low, MAX_TID if high >= entry.last else high) for low, high in stored if low <= entry.last]
+    return _merge([*found, (Z64, previous_tid(entry.first))] if entry.first != Z64 else found)
+
+
+def _intersect(first: Ranges, second: Ranges) -> Ranges:
+    overlaps = ((max(one[0], other[0]), min(one[1], other[1])) for one in first for other in second)
+    return [(low, high) for low, high in overlaps if low <= high]
+
+
+def _merge(ranges: Sequence[tuple[bytes, bytes]]) -> Ranges:
+    merged: Ranges = []
+    for low, high in sorted(ranges):
+        if merged and (low <= merged[-1][1] or low == next_tid(merged[-1][1])):
+            merged[-1] = merged[-1][0], max(high, merged[-1][1])
+        else:
+            merged.append((low, high))
+    return merged

@@ -1,0 +1,121 @@
+"""Restores backups into the databases of a running cluster. An interrupted restore can be resumed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from itertools import groupby
+
+from raftstorage.client.backup.segment import Revision, TransactionHeader
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.restore import restore_transactions
+from raftstorage.proto import DATABASES_LEVEL
+from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid
+
+#: Returns a context manager that yields the `on_progress` function for the restore of one database.
+Tracker = Callable[[RestorePoint], AbstractContextManager[Callable[[int, int], object]]]
+
+
+def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> bytes:
+    """Restore one database into `target`, and return its latest tid.
+
+    Raises BackupError unless `target` is empty, or holds the beginning of the same restore.
+    """
+    last = _find_position(source, target)
+    with track(source) as on_progress:
+        restore_transactions(source.archive, source.point, target, on_progress, last)
+    return target.read_point()
+
+
+def restore_databases(
+    sources: Sequence[RestorePoint],
+    catalog: Catalog,
+    connect: Callable[[str], AbstractContextManager[Cluster]],
+    track: Tracker,
+) -> dict[str, bytes]:
+    """Restore each source into the database of its name, and return the latest tids by name.
+
+    The first source is the default database. Missing databases are created. `connect` opens a database by name.
+    Raises BackupError, before anything is changed, if a database has other data.
+    """
+    default, *named = sources
+    with connect(DEFAULT_DATABASE) as target:
+        _find_position(default, target)
+        target.supports_level(DATABASES_LEVEL)  # wait for a new cluster's feature level to rise
+    existing = (
+        [each.name for each in catalog.list().databases] if named or default.name != DEFAULT_DATABASE else []
+    )
+    for source in named:
+        if source.name in existing[:1]:
+            raise BackupError(f"cannot restore {source.name}: the default database has that name. Rename it")
+        if source.name in existing:
+            with connect(source.name) as target:
+                _find_position(source, target)
+    if default.name not in (DEFAULT_DATABASE, *existing[:1]):
+        catalog.rename(DEFAULT_DATABASE, default.name)
+    if missing := [each.name for each in named if each.name not in existing]:
+        catalog.create(missing, if_missing=True)
+    restored = {}
+    for source in sources:
+        with connect(source.name) as target:
+            restored[source.name] = restore_database(source, target, track)
+    return restored
+
+
+def _find_position(source: RestorePoint, target: Cluster) -> bytes:
+    """Return the target's latest tid, after checking that the restore can continue from it."""
+    last = target.read_point()
+    if not target.site.accepts_writes:
+        raise BackupError(f"cannot restore into {target.location}: it is a secondary or fenced site")
+    if last != Z64 and not (last <= source.point and _has_same_transaction(source, target, last)):
+        raise BackupError(
+            f"cannot restore into {target.location}: it has other data. Nothing was changed there. Restore into "
+            "an empty database, and keep applications away from it until the restore is complete"
+        )
+    if last != Z64 and not _has_earlier_records(source, target, last):
+        raise BackupError(
+            f"cannot resume the restore into {target.location}: it is missing earlier records that this point in "
+            "time needs, as after an interrupted restore to a later time. Nothing was changed there. Restore "
+            "into an empty database"
+        )
+    return last
+
+
+def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> bool:
+    """Return whether `target` has every record that this restore writes up to the tid `last`.
+
+    A restore to a later time can skip revisions that were replaced by then, but that `source.point` needs.
+    """
+    archive = source.archive
+    pages = transaction_pages(target, next_tid(Z64), last, last, only_oids=True)
+    transactions = groupby((each for page in pages for each in page.transactions), key=lambda each: each.tid)
+    stored = ((tid, {record.oid for each in pieces for record in each.records}) for tid, pieces in transactions)
+    saved_tid = stored_tid = Z64
+    oids: set[bytes] = set()
+    for part in archive.manifest.restore_chain(source.point):
+        for item in archive.segment(part).items(next_tid(part.after), last) if part.after < last else ():
+            if isinstance(item, TransactionHeader):
+                saved_tid = item.tid
+                while stored_tid < saved_tid:
+                    stored_tid, oids = next(stored, (MAX_TID, set()))
+            elif isinstance(item, Revision) and (stored_tid != saved_tid or item.oid not in oids):
+                return False
+    return True
+
+
+def _has_same_transaction(source: RestorePoint, target: Cluster, tid: bytes) -> bool:
+    """Compare the records too, because the parts of a transaction over several databases have the same tid."""
+    archive = source.archive
+    parts = [part for part in archive.manifest.restore_chain(source.point) if part.after < tid <= part.last]
+    if not parts or not archive.segment(parts[0]).find_header(tid):
+        return False
+    items = archive.segment(parts[0]).items(tid, tid)
+    saved = {hash((item.oid, item.data or b"")) for item in items if isinstance(item, Revision)}
+    pages = transaction_pages(target, tid, tid, tid)
+    records = (record for page in pages for each in page.transactions for record in each.records)
+    return saved == {hash((record.oid, record.data)) for record in records}

@@ -1,0 +1,165 @@
+"""Cuts: the last tids of all databases of a cluster, read at one position of its log.
+
+A transaction over several databases is one log entry and has one tid, so a cut has all of its parts or none.
+That stays true if every tid of the cut is limited to the same point in time.
+
+A secondary site is the exception: it replicates each database independently, in separate log entries. Its cuts
+therefore record up to which time all databases had caught up.
+
+Cuts are numbered, immutable files next to the default database's manifests. A cut is deleted once a later cut has
+the same databases, so the cuts that remain also record when databases were created, renamed and dropped.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from raftstorage.client.backup.manifest import (
+    CLEANUP_INTERVAL_SECONDS,
+    FORMAT,
+    MAX_MANIFEST_NUMBER,
+    MIN_RETAINED_MANIFESTS,
+    CorruptManifest,
+    encode_checksummed,
+    read_checksummed,
+)
+from raftstorage.client.backup.stores import Exists, File, Missing, Store
+from raftstorage.proto.tids import MAX_TID, timestamp_tid
+
+log = logging.getLogger(__name__)
+
+CUT = "CUT-"
+_CUT = re.compile(rf"{CUT}(\d{{12}})\.json")
+
+
+class CutEntry(NamedTuple):
+    """One database in a cut.
+
+    Attributes:
+        id: The name of the directory with the database's backup, or "" for the default database.
+        name: The database's name at the time of the cut.
+        last: The database's last tid, or Z64 if it was empty.
+        first: The database had no transaction before this tid. Z64 if that is unknown.
+    """
+
+    id: str
+    name: str
+    last: bytes
+    first: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """The state of a cluster's databases at one position of its log.
+
+    Attributes:
+        time: The leader's clock just before the databases were listed.
+        databases: The databases, the default one first.
+        split_after: A transaction after this tid may have been replicated to only some of the databases that it
+            changed. MAX_TID if no transaction can be split.
+        number: The number of the cut's file, or 0 before it is published.
+    """
+
+    time: float
+    databases: Sequence[CutEntry]
+    split_after: bytes = MAX_TID
+    number: int = 0
+
+    @property
+    def consistent_until(self) -> bytes:
+        """The latest time, as a tid, to which all databases can be restored together. Z64 if there is none."""
+        return min(timestamp_tid(self.time), self.split_after)
+
+    @property
+    def end(self) -> bytes:
+        """The latest time, as a tid, that the cut covers. A tid can be ahead of the leader's clock."""
+        return max(self.last, timestamp_tid(self.time))
+
+    @property
+    def last(self) -> bytes:
+        """The latest tid of any database."""
+        return max(each.last for each in self.databases)
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The name of each database, by its id."""
+        return {each.id: each.name for each in self.databases}
+
+
+class CutFiles:
+    """Reads, publishes and deletes the cuts in a store. All methods can raise BackupError."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def _files(self) -> Iterator[tuple[int, File]]:
+        """Yield the number and file of each cut, newest first."""
+        for file in self._store.files(CUT):
+            if found := _CUT.fullmatch(file.name):
+                yield MAX_MANIFEST_NUMBER - int(found[1]), file
+
+    def read_all(self, *, skip_corrupt: bool = False) -> Iterator[Cut]:
+        """Yield the cuts, newest first.
+
+        A corrupt latest cut is an error unless `skip_corrupt` is set, because a restore would silently get an
+        older state. Other corrupt cuts are skipped with a warning.
+        """
+        for number, _ in self._files():
+            try:
+                yield self._read(number)
+            except Missing:  # deleted since the listing
+                continue
+            except CorruptManifest as error:
+                if not skip_corrupt:
+                    raise
+                log.warning("warning: %s", error)
+            skip_corrupt = True
+
+    def _read(self, number: int) -> Cut:
+        name = _cut_name(number)
+        fields = read_checksummed(name, self._store, "cut")
+        if fields["number"] != number:
+            raise CorruptManifest(f"{self._store.name}/{name} has the contents of another cut: remove it")
+        entries = [
+            CutEntry(each["id"], each["name"], bytes.fromhex(each["last"]), bytes.fromhex(each["first"]))
+            for each in fields["databases"]
+        ]
+        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number)
+
+    def publish(self, cut: Cut) -> Cut:
+        """Make `cut` the latest cut, unless a concurrent run has published a later one. Returns the latest cut."""
+        tids = {each.id: each.last for each in cut.databases}
+        entries = [each._asdict() | {"last": each.last.hex(), "first": each.first.hex()} for each in cut.databases]
+        fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
+        while True:
+            number = next((number for number, _ in self._files()), 0) + 1
+            latest = next(self.read_all(skip_corrupt=True), None)
+            if latest and any(each.last > tids.get(each.id, each.last) for each in latest.databases):
+                return latest
+            try:
+                self._store.create(_cut_name(number), encode_checksummed(fields | {"number": number}))
+            except Exists:
+                continue
+            return replace(cut, number=number)
+
+    def clean_up(self) -> None:
+        """Delete each cut whose successor has the same databases. Recent cuts stay, for readers and copies."""
+        files = list(self._files())
+        successor = None
+        for number, file in files[MIN_RETAINED_MANIFESTS:]:
+            if file.time < files[0][1].time - CLEANUP_INTERVAL_SECONDS:
+                try:
+                    names = self._read(number).names
+                except (Missing, CorruptManifest):
+                    continue
+                if names == successor:
+                    self._store.remove(file.name)
+                successor = names
+
+
+def _cut_name(number: int) -> str:
+    return f"{CUT}{MAX_MANIFEST_NUMBER - number:012d}.json"

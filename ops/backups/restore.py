@@ -1,0 +1,291 @@
+"""Restores a database from a backup, with all transactions up to a point in time, and runs test restores."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+from raftstorage.client.backup.manifest import Archive, SegmentInfo, blob_name
+from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
+from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.locks import FileLock
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.restore import restore_all
+from raftstorage.client.zodb import TransactionRecord
+from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.files import sync_directory
+
+#: The lock file that a running restore holds in its work directory.
+LOCK = "raftstorage-restore.lock"
+#: Start of the name of the work directory inside an existing target.
+WORK_PREFIX = ".raftstorage-restore-"
+#: Entries that file systems and tools put into a directory that an operator considers empty.
+_IGNORED_ENTRIES = {"lost+found", ".snapshot", ".snapshots", ".zfs", ".DS_Store", ".keep", ".gitkeep"}
+
+
+def restore_into(
+    archive: Archive, point: bytes, directory: Path, on_progress: Callable[[int, int], object] | None = None
+) -> bytes:
+    """Restore the database as of `point` into `directory`, and return its latest tid.
+
+    An existing directory, mount point or symbolic link is filled, and keeps its owner and mode. After an error the
+    directory is as it was before.
+
+    Args:
+        archive: The backup.
+        point: A tid from `Archive.resolve_point`.
+        directory: Must be missing or empty.
+        on_progress: Called with the number of transactions and bytes restored so far.
+    """
+    archive.manifest.restore_chain(point)  # fail before anything is created
+    with build_directory(directory) as node:
+        target = EmbeddedCluster(f"embedded:{node}", name="restore")
+        try:
+            with zodb_errors():
+                target.open(timeout=target.wait_timeout)
+            restore_transactions(archive, point, target, on_progress)
+            return target.invalidations.latest
+        finally:
+            target.close()
+
+
+def restore_transactions(
+    archive: Archive,
+    point: bytes,
+    target: Cluster,
+    on_progress: Callable[[int, int], object] | None = None,
+    after: bytes = Z64,
+) -> None:
+    """Commit the backup's transactions after the tid `after`, up to `point`, to `target`."""
+    source = _Source(archive, archive.manifest.restore_chain(point), point, after)
+    progress = on_progress and (lambda count, done: on_progress(count, done + source.blob_bytes))
+    with zodb_errors():
+        restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
+
+
+@contextmanager
+def build_directory(directory: Path) -> Iterator[Path]:
+    """Yield a path at which to create a data directory, and move that to `directory` if the block succeeds."""
+    directory = Path(os.path.realpath(directory))
+    _require_empty(directory)
+    is_prepared = directory.exists()
+    parent, prefix = (directory, WORK_PREFIX) if is_prepared else (directory.parent, f".{directory.name}-")
+    parent.mkdir(parents=True, exist_ok=True)
+    with suppress(PermissionError):  # the parent may contain other users' directories
+        _remove_abandoned(directory.parent, f".{directory.name}-")
+    if is_prepared and not _remove_abandoned(directory, WORK_PREFIX):
+        raise BackupError(f"cannot restore into {directory}: another restore is filling it. Wait for that restore")
+    partial = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    lock = FileLock.try_acquire(partial / LOCK)
+    try:
+        yield partial / "node"
+        if directory.exists():
+            _fill_directory(partial / "node", directory)
+        else:
+            (partial / "node").rename(directory)
+            sync_directory(parent)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+        if lock is not None:
+            lock.release()
+
+
+def _fill_directory(built: Path, directory: Path) -> None:
+    """Move the entries of the data directory `built` into the empty `directory`, on the same file system."""
+    _require_empty(directory)  # a node may have started there during the restore
+    if os.geteuid() == 0:
+        owner = directory.stat()
+        for path in built.rglob("*"):
+            with suppress(PermissionError):  # some network file systems have no owners
+                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    # Move the held lock file first, to keep nodes out. Move the identity file last: a node refuses data without an
+    # identity, so a crash midway never leaves an incomplete database that can be opened.
+    first, last = ["lock", "log"], "node.json"
+    names = [*first, *(path.name for path in built.iterdir() if path.name not in (*first, last)), last]
+    lock = FileLock.try_acquire(built / "lock")
+    moved = []
+    try:
+        (directory / "lock").touch(exist_ok=False)
+        for name in names:
+            if name == last:
+                sync_directory(directory)
+            (built / name).replace(directory / name)
+            moved.append(name)
+        sync_directory(directory)
+    except BaseException:
+        for name in reversed(moved):
+            (directory / name).replace(built / name)
+        raise
+    finally:
+        if lock is not None:
+            lock.release()
+
+
+def _remove_abandoned(parent: Path, prefix: str) -> bool:
+    """Remove the work directories of killed restores. Return False if a running restore still has one."""
+    is_clear = True
+    for work in parent.iterdir():
+        if not work.name.startswith(prefix) or not (work / LOCK).is_file():
+            continue
+        lock = FileLock.try_acquire(work / LOCK)
+        if lock is None:
+            is_clear = False
+        else:
+            shutil.rmtree(work, ignore_errors=True)
+            lock.release()
+    return is_clear
+
+
+def _require_empty(directory: Path) -> None:
+    if not is_empty_directory(directory):
+        raise BackupError(f"cannot restore into {directory}: it is not empty. Use a new or empty directory")
+
+
+class _Source:
+    """Presents a chain of segments as a source storage for `restore_all`, streaming the records."""
+
+    def __init__(self, archive: Archive, chain: list[SegmentInfo], point: bytes, after: bytes = Z64) -> None:
+        self._archive = archive
+        self._chain = [part for part in chain if part.last > after]
+        self._after = after
+        self._point = point
+        self.blob_bytes = 0  # blob bytes read so far
+
+    def iterator(self) -> Iterator[Any]:
+        """Iterate over the transactions in order, verifying the checksum of each fully read segment."""
+        found = group_transactions(chain.from_iterable(map(self._items, self._chain)))
+        return (each for each in found if not isinstance(each, PackEvent) and each.tid > self._after)
+
+    def _items(self, part: SegmentInfo) -> Iterator[Item]:
+        segment = self._archive.segment(part)
+        is_complete = part.last <= self._point
+        items = segment.read_all() if is_complete else segment.items(next_tid(part.after), self._point)
+        return mark_packed(items, part.whole_from)
+
+    def blob_of(self, record: Revision) -> IO[bytes] | None:
+        """Return a temporary file with the record's blob, or None if the record has no blob."""
+        if record.blob is None:
+            return None
+        file = download_blob(self._archive, record.blob)
+        self.blob_bytes += record.blob.size
+        return file
+
+
+def download_blob(archive: Archive, blob: BlobInfo) -> IO[bytes]:
+    """Download a blob to a temporary file, and verify its checksum."""
+    name = blob_name(blob.digest)
+    # the caller closes the file
+    file = tempfile.TemporaryFile(prefix="raftstorage-blob-")  # noqa: SIM115
+    total = hashlib.sha256()
+    for data in archive.store.stream(name):
+        total.update(data)
+        file.write(data)
+    if total.digest() != blob.digest:
+        file.close()
+        raise BackupError(f"{archive.store.name}/{name} is corrupt: its checksum does not match")
+    file.seek(0)
+    return file
+
+
+def group_transactions(items: Iterator[Item]) -> Iterator[StreamedTransaction | PackEvent]:
+    """Group a flat stream of segment items into transactions and pack events."""
+    # a placeholder that collects the pack events before the first transaction
+    before = StreamedTransaction(TransactionHeader(b""), items)
+    while True:
+        head = before.next_header()
+        yield from before.packs
+        if head is None:
+            return
+        before = StreamedTransaction(head, items)
+        yield before
+
+
+class StreamedTransaction(TransactionRecord):
+    """A transaction whose records are streamed from `items`. They must be read before the next transaction."""
+
+    def __init__(self, head: TransactionHeader, items: Iterator[Item]) -> None:
+        super().__init__(head.tid, head.status, head.user, head.description, head.extension)
+        #: The pack events that follow this transaction. Complete once its records have been read.
+        self.packs: list[PackEvent] = []
+        self._items = items
+        self._next: TransactionHeader | None = None
+        self._is_exhausted = False
+
+    def __iter__(self) -> Iterator[Revision]:
+        """Yield the transaction's records. They can be iterated only once."""
+        for item in self._items:
+            if type(item) is Revision:
+                yield item
+            elif type(item) is TransactionHeader:
+                self._next = item
+                break
+            elif type(item) is PackEvent:
+                self.packs.append(item)
+        self._is_exhausted = True
+
+    def next_header(self) -> TransactionHeader | None:
+        """Skip any unread records, and return the header of the next transaction, or None at the end."""
+        if not self._is_exhausted:
+            for _ in self:
+                pass
+        return self._next
+
+
+def is_empty_directory(directory: Path) -> bool:
+    """Return whether `directory` is missing or empty, so that a database can be restored into it."""
+    if not directory.is_dir():
+        return not directory.exists()
+    return all(path.name in _IGNORED_ENTRIES or path.name.startswith(WORK_PREFIX) for path in directory.iterdir())
+
+
+class RestoreResult(NamedTuple):
+    """The result of a test restore up to the tid `last`. The field names are keys in `--json` output."""
+
+    last: bytes
+    transactions: int
+    objects: int
+    bytes: int
+    seconds: float
+
+
+def run_test_restore(
+    archive: Archive, on_progress: Callable[[int, int], object] = lambda *_: None
+) -> RestoreResult:
+    """Restore the latest state into a temporary directory, check that it opens, and delete it again.
+
+    For `on_progress`, see `restore_into`.
+    """
+    from raftstorage.client.storage import ClientStorage
+
+    transactions = bytes_ = 0
+
+    def record_progress(count: int, done: int) -> None:
+        nonlocal transactions, bytes_
+        transactions, bytes_ = count, done
+        on_progress(count, done)
+
+    expected = archive.manifest.last
+    with tempfile.TemporaryDirectory(prefix="raftstorage-trial-") as directory:
+        begun = time.monotonic()
+        node = Path(directory) / "node"
+        restore_into(archive, expected, node, record_progress)
+        seconds = time.monotonic() - begun
+        with closing(ClientStorage(f"embedded:{node}", cache_size=0)) as storage:
+            last, objects = storage.lastTransaction(), len(storage)
+    if last != expected:
+        raise BackupError(
+            f"{archive.store.name} ends with transaction {expected.hex()}, but the restored database ends "
+            f"with {last.hex()}"
+        )
+    return RestoreResult(last, transactions, objects, bytes_, seconds)

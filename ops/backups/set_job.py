@@ -1,0 +1,353 @@
+"""The job of `backup --all`: runs a `BackupJob` for each database of a cluster, and then publishes a cut."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from raftstorage.client.backup.manifest import CLEANUP_INTERVAL_SECONDS, IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.stores import BackupError, Missing, Unavailable
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.admin import get_clock_and_site_role
+from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.errors import ClusterError, NoSuchDatabase
+from raftstorage.ops.backups.backup_set import DATABASE_ID, DATABASES, BackupSet
+from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
+from raftstorage.ops.backups.cuts import Cut, CutEntry
+from raftstorage.ops.backups.job import (
+    MAX_ATTEMPTS,
+    MAX_BACKOFF_SECONDS,
+    MIN_BACKOFF_SECONDS,
+    PRUNE_INTERVAL_SECONDS,
+    RETRY_SECONDS,
+    BackupJob,
+    FilesLost,
+    check_location,
+    is_due,
+    start_backup_job,
+)
+from raftstorage.ops.backups.prune import Retention
+from raftstorage.ops.backups.source_site import SourceFenced, database_names, require_same_database
+from raftstorage.ops.backups.writer import Progress, claim_location
+from raftstorage.proto.admin_pb2 import DatabaseStatus
+from raftstorage.proto.databases import is_default_name, join_database
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, timestamp_tid
+from transaction.interfaces import TransientError
+
+log = logging.getLogger(__name__)
+
+#: Number of databases that are backed up concurrently.
+MAX_CONCURRENT_DATABASES = 4
+
+_EXPECTED_ERRORS = (BackupError, ClusterError, TransientError, OSError)
+_SUBSCRIBER_DIRECTORY = re.compile(rf"/{DATABASES}/({DATABASE_ID.pattern}) ")
+
+
+class PassResult(NamedTuple):
+    """The result of one pass over all databases. The dictionaries are keyed by database name.
+
+    Attributes:
+        saved: The progress of each database that the pass has read.
+        errors: The error of each database that failed.
+        cut: The latest cut, or None if this pass could not record one.
+        warnings: Messages for the operator that are not errors.
+    """
+
+    saved: dict[str, Progress]
+    errors: dict[str, Exception]
+    cut: Cut | None
+    warnings: list[str]
+
+
+@dataclass
+class _Database:
+    """What the job remembers about one database. `directory` is its id in the set, once that is known."""
+
+    name: str
+    directory: str | None = None
+    job: BackupJob | None = None
+    connection: ExitStack = field(default_factory=ExitStack)
+    progress: Progress | None = None  # of the current pass
+    error: Exception | None = None  # of the latest run
+    next_idle_run: float = 0.0
+    next_prune: float = 0.0
+
+    def disconnect(self) -> None:
+        self.job = None
+        self.connection.close()
+
+
+class BackupSetJob(ExitStack):
+    """Backs up all databases of a cluster. Use it as a context manager, which closes its connections.
+
+    Args:
+        backups: The backup set to write to.
+        addresses: The addresses of some nodes.
+        wait_timeout: Seconds to wait for the cluster.
+        keep: The retention policy, or None to keep everything.
+        require_existing: See `open_backup_job`.
+        stays_connected: Keep each database's connection for the next pass.
+    """
+
+    def __init__(
+        self,
+        backups: BackupSet,
+        addresses: str,
+        wait_timeout: float,
+        keep: Retention | None = None,
+        *,
+        require_existing: bool = False,
+        stays_connected: bool = False,
+    ) -> None:
+        super().__init__()
+        self._backups = backups
+        self._addresses = addresses
+        self._wait_timeout = wait_timeout
+        self._keep = keep
+        self._require_existing = require_existing
+        self._stays_connected = stays_connected
+        self._databases: dict[str, _Database] = {}  # by the database's id in the cluster
+        self._cut: Cut | None = None  # the latest cut that this job has published
+        self._next_cleanup = 0.0
+        self._pool = ThreadPoolExecutor(MAX_CONCURRENT_DATABASES, "raftstorage-backup")
+        self.callback(self._disconnect_all)
+
+    def _disconnect_all(self) -> None:
+        self._pool.shutdown(wait=False, cancel_futures=True)
+        for database in self._databases.values():
+            database.disconnect()  # this also makes a run in progress fail
+
+    def run(self) -> PassResult:
+        """Save all transactions committed before this call, publish their cut, and prune.
+
+        A failure in one database does not stop the others, but no cut is published without it.
+
+        Raises:
+            BackupError: The location cannot be used for this cluster, or the whole site is fenced.
+            ClusterError: The cluster is unreachable.
+        """
+        for database in self._databases.values():
+            database.progress = None
+        # A pass must be repeated if a database was renamed or dropped during it, or if a pack overtook the cut
+        # before a new database had its subscription.
+        for _ in range(MAX_ATTEMPTS):
+            clock, statuses = self._read_catalog()
+            warnings = self._update_databases(statuses)
+            list(self._pool.map(self._back_up, statuses))
+            cut = self._publish_cut(clock, statuses)
+            if cut or any(isinstance(each.error, BackupError) for each in self._databases.values()):
+                break
+        databases = [self._databases[status.id] for status in statuses]
+        fenced = [each for each in databases if isinstance(each.error, SourceFenced)]
+        if len(fenced) == len(databases):
+            raise SourceFenced(str(fenced[0].error))
+        warnings += [f"the database {each.name} has moved to another cluster: back it up there" for each in fenced]
+        # A fenced database prevents the cut if a forced promotion has left transactions behind in it.
+        errors = {each.name: each.error for each in databases if each.error and not (cut and each in fenced)}
+        if cut is None and not errors:
+            raise Unavailable("the databases were saved, but not in a consistent state: run the backup again")
+        if cut is not None:
+            warnings += self._maintain(cut, databases)
+        return PassResult({each.name: each.progress for each in databases if each.progress}, errors, cut, warnings)
+
+    def _read_catalog(self) -> tuple[float, Sequence[DatabaseStatus]]:
+        """Check that the set belongs to this cluster, and return the leader's clock and the databases."""
+        root = self._backups.archive("")
+        try:
+            root.refresh()
+        except BackupError:
+            for database in self._databases.values():
+                if database.job is not None:
+                    database.job.report_if_missing()
+            raise
+        with open_cluster(self._addresses, "backup", self._wait_timeout) as cluster:
+            clock, _ = get_clock_and_site_role(cluster)
+            statuses = list_whole_cluster(cluster, self._wait_timeout)
+            if not root.manifest.number:
+                if self._require_existing:
+                    self._require_no_missing_backup(statuses)
+                root.require_usable_location()
+                claim_location(root, cluster)
+            require_same_database(root, cluster)
+        return clock, statuses
+
+    def _require_no_missing_backup(self, statuses: Sequence[DatabaseStatus]) -> None:
+        """Check all databases before anything is written to an empty location, which may be a mount point."""
+        for status in statuses:
+            directories = {
+                found[1] for each in status.copies if (found := _SUBSCRIBER_DIRECTORY.search(each.name))
+            }
+            for directory in directories if status.number else {""}:
+                with open_cluster(self._location(status), "backup", self._wait_timeout) as cluster:
+                    check_location(self._backups.archive(directory), cluster, require_existing=True)
+
+    def _location(self, status: DatabaseStatus) -> str:
+        return join_database(self._addresses, status.name if status.number else "")
+
+    def _update_databases(self, statuses: Sequence[DatabaseStatus]) -> list[str]:
+        """Apply changes of the catalog, and return a warning for each database that was dropped."""
+        current = {status.id for status in statuses}
+        for database_id in self._databases.keys() - current:
+            self._databases.pop(database_id).disconnect()
+        for status in statuses:
+            database = self._databases.setdefault(status.id, _Database(status.name))
+            if database.name != status.name:
+                database.disconnect()
+                database.name, database.next_idle_run = status.name, 0.0
+        # Directories are assigned one at a time, so that two databases never get the same directory.
+        unassigned = [status for status in statuses if self._databases[status.id].directory is None]
+        stored = set(self._backups.list_ids()) if unassigned else set()
+        for status in unassigned:
+            database = self._databases[status.id]
+            free = stored - current - {each.directory for each in self._databases.values()}
+            try:
+                database.directory = self._choose_directory(status, set() if status.id in stored else free)
+            except _EXPECTED_ERRORS as error:
+                database.error = error
+        directories = {each.directory for each in self._databases.values()}
+        previous = self._cut or self._backups.latest_cut()
+        return [
+            f"the database {each.name} was dropped. Its backup stays in {self._backups.location(each.id)}, and is "
+            "no longer pruned"
+            for each in (previous.databases if previous and None not in directories else ())
+            if each.id not in directories
+        ]
+
+    def _choose_directory(self, status: DatabaseStatus, free: set[str]) -> str:
+        """Return a database's directory. It is one of `free` if another site has backed up the same database."""
+        if not status.number:
+            return ""
+        if free:
+            with open_cluster(self._location(status), "backup", self._wait_timeout) as cluster:
+                _require_id(cluster, status)
+                names = database_names(cluster)
+            for directory in sorted(free):
+                manifest = self._backups.archive(directory).manifest
+                if names & {manifest.history, manifest.origin}:
+                    return directory
+        return status.id
+
+    def _back_up(self, status: DatabaseStatus) -> None:
+        """Run one database's job if there is work, and record the result. Called in a worker thread."""
+        database = self._databases[status.id]
+        if database.directory is None:
+            return
+        try:
+            archive = self._backups.archive(database.directory)
+            is_current = not database.error and archive.manifest.last >= status.last_tid
+            if is_current and not is_due(database.next_idle_run, IDLE_PUBLISH_INTERVAL_SECONDS):
+                return
+            database.error, database.next_idle_run = None, time.time() + IDLE_PUBLISH_INTERVAL_SECONDS
+            if database.job is None:
+                opening = open_cluster(self._location(status), "backup", self._wait_timeout)
+                cluster = database.connection.enter_context(opening)
+                _require_id(cluster, status)
+                database.job = start_backup_job(archive, cluster, require_existing=self._require_existing)
+            name = "" if is_default_name(status.name) else status.name
+            archive.publish(lambda old: None if old.name == name else replace(old, name=name))
+            database.progress = _add(database.progress, database.job.run())
+        except FilesLost as error:
+            database.progress, database.error = _add(database.progress, error.progress), error
+        except _EXPECTED_ERRORS as error:
+            database.error = error
+            if database.job is not None and isinstance(error, BackupError):
+                database.job.report_if_missing()
+            else:
+                database.disconnect()
+        if not self._stays_connected:
+            database.disconnect()
+
+    def _publish_cut(self, clock: float, statuses: Sequence[DatabaseStatus]) -> Cut | None:
+        """Publish the cut of `statuses` and return it, or return None if a backup cannot restore it."""
+        previous = self._cut or self._backups.latest_cut()
+        known = {each.id: each for each in previous.databases} if previous else {}
+        entries = []
+        for status in statuses:
+            database = self._databases[status.id]
+            if database.directory is None or not isinstance(database.error, FilesLost | SourceFenced | None):
+                return None
+            first = known[database.directory].first if database.directory in known else Z64
+            archive = self._backups.archive(database.directory)
+            if first == Z64 and any(part.after == part.whole_from == Z64 for part in archive.manifest.parts):
+                first = archive.next_transaction(Z64, status.last_tid)  # a prune will remove this information
+            entries.append(CutEntry(database.directory, status.name, status.last_tid, first))
+            if self._backups.stored_point(entries[-1]) is None:
+                return None
+        last, cut = self._cut, Cut(clock, entries, _find_split(statuses))
+        is_unchanged = last and (last.databases, last.split_after) == (cut.databases, cut.split_after)
+        if not (last and is_unchanged and 0 <= clock - last.time < IDLE_PUBLISH_INTERVAL_SECONDS):
+            self._cut = self._backups.cuts.publish(cut)
+        return self._cut
+
+    def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
+        """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""
+        if is_due(self._next_cleanup, CLEANUP_INTERVAL_SECONDS):
+            self._next_cleanup = time.time() + CLEANUP_INTERVAL_SECONDS
+            with suppress(BackupError):  # `Archive.delete` warns if the store refuses deletions
+                self._backups.cuts.clean_up()
+        # While files are lost, older points in time may be the only ones that can still be restored.
+        if self._keep is None or any(isinstance(each.error, FilesLost) for each in databases):
+            return []
+        warnings, entries = [], {each.id: each for each in cut.databases}
+        for database in databases:
+            entry = entries.get(database.directory or "")
+            if entry and not database.error and is_due(database.next_prune, PRUNE_INTERVAL_SECONDS):
+                database.next_prune = time.time() + RETRY_SECONDS
+                try:
+                    self._backups.prune(cut, entry, self._keep, after_run=True)
+                    database.next_prune = time.time() + PRUNE_INTERVAL_SECONDS
+                except _EXPECTED_ERRORS as error:
+                    warnings.append(f"new transactions are saved, but {entry.name} was not pruned: {error}")
+        return warnings
+
+    def run_continuously(self, every: float) -> Iterator[PassResult]:
+        """Run a pass every `every` seconds, forever. Waits for a cluster or store that is unreachable.
+
+        Raises BackupError if an operator has to act before anything more can be saved.
+        """
+        pause = every
+        while True:
+            time.sleep(pause)
+            try:
+                result, pause = self.run(), every
+            except (TransientError, OSError, Missing) as error:
+                result = PassResult({}, {}, None, [f"backup failed, will retry: {error}"])
+                pause = min(max(2 * pause, MIN_BACKOFF_SECONDS), max(every, MAX_BACKOFF_SECONDS))
+            yield result
+
+
+def _find_split(statuses: Sequence[DatabaseStatus]) -> bytes:
+    """Return `Cut.split_after` for these databases.
+
+    A replica has all transactions up to its last tid, and all that were committed before it last caught up. The
+    margin allows for a transaction that was being committed at that time, and for the skew between the clocks.
+    """
+    replicas = [each for each in statuses if is_following(each)]
+    complete = MAX_TID
+    for each in replicas:
+        caught_up = each.followed.complete and timestamp_tid(each.followed.complete - MAX_CLOCK_SKEW_SECONDS)
+        complete = min(complete, max(each.last_tid, caught_up or Z64))
+    return complete if any(each.last_tid > complete for each in replicas) else MAX_TID
+
+
+def _require_id(cluster: Cluster, status: DatabaseStatus) -> None:
+    if cluster.cluster_id != status.id:
+        raise NoSuchDatabase(f"the database {status.name} was replaced during the backup")
+
+
+def _add(earlier: Progress | None, later: Progress) -> Progress:
+    """Combine the progress of two runs."""
+    if earlier is None:
+        return later
+    return later._replace(
+        transactions=earlier.transactions + later.transactions,
+        records=earlier.records + later.records,
+        blobs=earlier.blobs + later.blobs,
+        bytes=earlier.bytes + later.bytes,
+    )

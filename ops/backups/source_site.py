@@ -1,0 +1,166 @@
+"""The cluster that a backup reads from: how current it is, and whether it continues the backup's timeline."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstorage.client.backup.manifest import Archive, Manifest
+from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.cluster.admin import get_clock_and_site_role
+from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.sites import is_backup
+from raftstorage.proto.tids import format_tid_time, timestamp_tid
+
+if TYPE_CHECKING:
+    from raftstorage.client.cluster import Cluster
+
+
+class SourceFenced(BackupError):
+    """Another site has replaced the source site as the primary."""
+
+
+class SourceState(NamedTuple):
+    """What a cluster reported at the start of a backup run. Times are by the database's clock."""
+
+    #: The latest transaction to back up.
+    last_tid: bytes
+    #: The leader's clock, in seconds since 1970.
+    clock: float
+    role: pb.Standing
+
+    @property
+    def complete_at(self) -> float:
+        """The time up to which the primary site had no transaction after `last_tid`, or 0.0 if that is unknown."""
+        if self.role.stopped:
+            return 0.0
+        return min(self.clock, self.role.complete / 1000) if self.role.following else self.clock
+
+    def require_unfenced(self) -> None:
+        """Raise SourceFenced if another site has replaced the source site as the primary."""
+        if self.role.stopped:
+            raise SourceFenced(
+                "cannot back up the current database: this site is fenced (stopped), and writes go to "
+                f"{self.role.site}. Run the backup with --from {self.role.site}"
+            )
+
+    def describe_lag(self) -> str:
+        """Return a warning if the cluster is a secondary site that is not keeping up, or an empty string."""
+        role = self.role
+        max_lag = MAX_BACKUP_SITE_LAG_SECONDS if is_backup(role.site) else MAX_SITE_LAG_SECONDS
+        is_current = self.clock - self.complete_at <= max_lag and not role.trouble
+        if not role.following or is_current:
+            return ""
+        since = f"since {format_tid_time(timestamp_tid(self.complete_at))}" if self.complete_at else "yet"
+        return (
+            f"the backup may be missing recent transactions: its source is a secondary site that has not caught "
+            f"up with {role.site} {since}. See `raftstorage status` there, or back up the primary site"
+        )
+
+
+def read_source(archive: Archive, cluster: Cluster) -> SourceState:
+    """Query the cluster's state, and check that the backup can continue from it (see `check_history`)."""
+    # The time is read first, so that every transaction committed up to then is at or below the read point.
+    clock, role = get_clock_and_site_role(cluster)
+    point = cluster.read_point()
+    if cluster.site.role.stopped:  # the site may have been fenced since the first request
+        role = cluster.site.role
+    source = SourceState(point, clock, role)
+    if role.stopped:
+        if archive.manifest.history != cluster.history:  # another site has written the backup since
+            source.require_unfenced()
+        # Stop at the last transaction that both sites have. If the backup contained later transactions, the new
+        # primary could not continue it.
+        source = source._replace(last_tid=min(point, role.common))
+    if role.whole_from > point:
+        raise Unavailable(
+            f"cannot back up this secondary site yet: it has no consistent state until it has caught up with "
+            f"{role.site}. Wait, or back up the primary site"
+        )
+    check_history(archive, cluster, point)
+    return source
+
+
+def database_names(cluster: Cluster) -> set[str]:
+    """Return the timeline ids that a backup of this database, from any of its sites, can have."""
+    return {cluster.history, cluster.site.role.history, *cluster.site.names} - {""}
+
+
+def require_same_database(archive: Archive, cluster: Cluster) -> None:
+    """Raise BackupError if the archive is a backup of another database."""
+    manifest = archive.manifest
+    if manifest.history and cluster.history and not database_names(cluster) & {manifest.history, manifest.origin}:
+        raise BackupError(f"{archive.store.name} contains a backup of another database: use an empty location")
+
+
+def check_history(archive: Archive, cluster: Cluster, point: bytes) -> None:
+    """Check that the cluster, whose latest transaction is `point`, has everything that is in the backup.
+
+    Any site of the same database qualifies if it has the backup's last transaction.
+
+    Raises:
+        BackupError: The backup belongs to another database, or the timelines have diverged.
+        Unavailable: The cluster is a secondary site that is behind the backup.
+    """
+    manifest, site, location = archive.manifest, cluster.site, archive.store.name
+    require_same_database(archive, cluster)
+    if is_superseded(manifest, cluster):
+        raise BackupError(
+            f"cannot continue the backup in {location}: it was continued from a site that was promoted after "
+            "this site's primary. Run the backup with --from naming the current primary site"
+        )
+    if not archive.exists:
+        return
+    last = manifest.last
+    if site.role.following and point < last:
+        raise Unavailable(
+            f"cannot continue the backup in {location}: this secondary site has not received its last "
+            f"transaction {last.hex()} from {site.role.site}. Wait, or back up the primary site"
+        )
+    page = next(transaction_pages(cluster, last, last, min(point, last), only_oids=True), None)
+    if page is not None and any(each.tid == last for each in page.transactions):
+        return
+    may_be_packed = page is not None and page.packed >= last
+    if may_be_packed and _is_same_timeline(manifest, cluster):
+        return
+    if may_be_packed:
+        reason = (
+            "another site wrote the backup, and after a pack of this site the two timelines can no longer "
+            "be compared"
+        )
+    elif site.role.takeover:
+        reason = "the timelines have diverged, as after a forced failover or a rollback to an older copy"
+    else:
+        reason = "it is another database, or was rolled back to an older copy"
+    raise BackupError(
+        f"{location} has transaction {last.hex()}, but the database does not: {reason}. Back the "
+        "database up to an empty location; the existing backup is unchanged"
+    )
+
+
+def primary_promoted_at(cluster: Cluster) -> int:
+    """Return the promotion time of the site that committed the cluster's latest transactions.
+
+    The value is 0 for the original site. It rises with every promotion, and so identifies a primary site's term.
+    """
+    site = cluster.site
+    return site.lineage.other if site.role.following else site.lineage.promoted
+
+
+def is_superseded(manifest: Manifest, cluster: Cluster) -> bool:
+    """Return whether another site has continued the backup after a promotion not yet replicated here."""
+    return manifest.history != cluster.history and manifest.promoted > primary_promoted_at(cluster)
+
+
+def _is_same_timeline(manifest: Manifest, cluster: Cluster) -> bool:
+    """Return whether the cluster is known to have had the backup's last transaction, without reading it."""
+    if manifest.history == cluster.history:
+        return True
+    site = cluster.site
+    # 0 stands for the original site, but is also what older releases leave for any site.
+    is_primary_known = manifest.promoted or manifest.history == site.lineage.origin
+    if not is_primary_known or manifest.promoted != site.lineage.other:
+        return False
+    # The backup has the transactions of the primary that this cluster replicates or has taken over from.
+    return bool(site.role.following) or manifest.last <= site.role.common

@@ -1,0 +1,357 @@
+"""Copies a database's new transactions and blobs into its backup."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftstorage.client.backup.manifest import (
+    IDLE_PUBLISH_INTERVAL_SECONDS,
+    Archive,
+    Manifest,
+    SegmentInfo,
+    blob_name,
+)
+from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
+from raftstorage.client.cluster.blobs import FileSink, download
+from raftstorage.client.errors import RequestRefused
+from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.ops.backups.source_site import (
+    SourceState,
+    check_history,
+    is_superseded,
+    primary_promoted_at,
+    read_source,
+)
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.files import start_writeback
+
+if TYPE_CHECKING:
+    from raftstorage.client.cluster import Cluster
+
+log = logging.getLogger(__name__)
+
+#: A segment is closed and published at this size, so that a later failure does not lose it.
+MAX_SEGMENT_BYTES = 1 << 30
+#: A segment is also closed when its blobs reach this size, or after this time.
+MAX_SEGMENT_BLOB_BYTES, MAX_SEGMENT_SECONDS = 16 << 30, 120.0
+#: A page of transactions can refer to thousands of blobs, so it is split into pieces with about this many blob
+#: bytes.
+PIECE_BLOB_BYTES = 64 << 20
+#: While other clients commit, the backup pauses after each page of transactions. The pause is THROTTLE_FACTOR
+#: times the page's read time, but at most MAX_THROTTLE_SECONDS.
+THROTTLE_FACTOR, MAX_THROTTLE_SECONDS = 5, 2.0
+#: Number of blobs that are downloaded concurrently.
+MAX_CONCURRENT_BLOBS = 4
+#: Writeback of a blob to disk is started after each chunk of this size.
+SYNC_BYTES = 16 << 20
+
+
+class Progress(NamedTuple):
+    """What a backup run has saved so far, up to the tid `last`. The field names are keys in `--json` output."""
+
+    last: bytes = Z64
+    transactions: int = 0
+    records: int = 0
+    blobs: int = 0
+    bytes: int = 0  # bytes written, including blobs
+    stale: str = ""  # a warning if the source is a secondary site that may be missing transactions
+
+
+def back_up(
+    archive: Archive,
+    cluster: Cluster,
+    on_segment: Callable[[Progress], object] = lambda _: None,
+    on_bytes: Callable[[int], object] = lambda _: None,
+) -> Progress:
+    """Add all transactions that were committed before this call to the backup.
+
+    `on_segment` is called after each segment. `on_bytes` receives the bytes read since its previous call.
+
+    Raises:
+        BackupError: The backup belongs to another database or timeline, or the site is fenced.
+        Unavailable: The store is unreachable, or the source is a secondary site that must catch up first.
+    """
+    archive.refresh()
+    # Do this before taking the read point, so that anything another run has saved is older than the read point.
+    claim_location(archive, cluster)
+    source = read_source(archive, cluster)
+    done = Progress(archive.manifest.last)
+    run = _Run(archive, cluster, source.last_tid)
+    run.on_bytes = on_bytes
+    with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
+        run.pool = pool
+        while done.last < source.last_tid:
+            done = run.publish_next_segment(done, source)
+            on_segment(done)
+    if not run.segments:
+        archive.publish(lambda old: _refresh_idle(old, cluster, source))
+    source.require_unfenced()
+    return done._replace(stale=source.describe_lag())
+
+
+def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState) -> Manifest | None:
+    """Return the manifest to publish after a run that found nothing new, or None if `old` is recent enough.
+
+    The manifest's `checked` time can move backwards. This corrects a time that came from a wrong clock or was
+    recorded for a stale site.
+    """
+    if old.last > source.last_tid or is_superseded(old, cluster):
+        return None
+    new = _record_source(old, cluster, source.complete_at)
+    is_recent = (
+        0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
+    )
+    return None if is_recent and (old.history, old.promoted) == (new.history, new.promoted) else new
+
+
+def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manifest:
+    """Return `old` with the identity of the site that continues it, and the time up to which it is complete."""
+    return replace(
+        old,
+        history=cluster.history,
+        origin=cluster.site.origin,
+        promoted=primary_promoted_at(cluster),
+        packs=_last_pack_number(old, cluster),
+        checked=complete_at,
+        database_time=complete_at,
+    )
+
+
+def _last_pack_number(manifest: Manifest, cluster: Cluster) -> int:
+    """Return the number of the last pack event in the backup. Each site numbers its own events."""
+    return manifest.packs if manifest.history == cluster.history else 0
+
+
+def rebuild_segment(archive: Archive, cluster: Cluster, lost: SegmentInfo) -> list[SegmentInfo]:
+    """Write unpublished segments that replace the segment `lost`.
+
+    Returns an empty list if a pack has removed some of its data from the database.
+    """
+    page = next(transaction_pages(cluster, lost.last, lost.last, lost.last, only_oids=True), None)
+    if page is None or page.packed > max(lost.after, lost.whole_from):
+        return []
+    run = _Run(archive, cluster, lost.last)
+    run.packs = 0
+    found: list[SegmentInfo] = []
+    with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
+        run.pool = pool
+        while not found or found[-1].last < lost.last:
+            found.append(run.write(found[-1].last if found else lost.after)[0])
+    return found if max(part.whole_from for part in found) <= lost.whole_from else []
+
+
+def recopy_blob(archive: Archive, cluster: Cluster, oid: bytes, tid: bytes, lost: BlobInfo) -> bool:
+    """Copy a lost blob from the database again. Returns False if the database no longer has it."""
+    try:
+        found = _Run(archive, cluster, tid).copy_blob(oid, tid, pb.Blob(size=lost.size, crc32c=lost.crc32c))
+    except RequestRefused as refused:
+        if refused.reason not in (pb.NO_SUCH_OBJECT, pb.PACKED):
+            raise
+        return False
+    return found.digest == lost.digest
+
+
+def claim_location(archive: Archive, cluster: Cluster) -> None:
+    """Publish the first manifest if there is none, so that concurrent first runs all continue the same backup."""
+    archive.publish(lambda old: None if old.number else replace(old, history=cluster.history))
+
+
+def split_page(page: pb.Transactions) -> Iterator[pb.Transactions]:
+    """Split a page of transactions into pieces, so that a segment can end after any piece.
+
+    The page is not modified, because its reader still needs it.
+    """
+    begin = size = 0
+    packs = deque(page.packs)
+    for end, each in enumerate(page.transactions):
+        if size >= PIECE_BLOB_BYTES:
+            piece = pb.Transactions(transactions=page.transactions[begin:end], packed=page.packed)
+            while packs and packs[0].after < piece.transactions[-1].tid:
+                piece.packs.append(packs.popleft())
+            yield piece
+            begin, size = end, 0
+        size += sum(record.blob.size for record in each.records)
+    if begin:
+        rest = page.transactions[begin:]
+        page = pb.Transactions(transactions=rest, packed=page.packed, packs=packs, position=page.position)
+    yield page
+
+
+class _HashingSink(FileSink):
+    """Hashes a blob and starts its writeback to disk while it is being downloaded."""
+
+    def __init__(self, descriptor: int) -> None:
+        super().__init__(descriptor)
+        self.total = hashlib.sha256()
+        self._begun = 0
+
+    def write(self, data: bytes) -> None:
+        super().write(data)
+        self.total.update(data)
+        if self.written - self._begun >= SYNC_BYTES:
+            self._begun = self.written
+            start_writeback(self.descriptor)
+
+
+class _Run:
+    """One backup run, which writes the transactions up to the tid `point` as segments."""
+
+    def __init__(self, archive: Archive, cluster: Cluster, point: bytes) -> None:
+        self._archive = archive
+        self._cluster = cluster
+        self._point = point
+        self._pages: Iterator[pb.Transactions] | None = None
+        self._latest_tid, self._read_seconds = (
+            b"",
+            0.0,
+        )  # The cluster's latest tid when the previous page was read, and the duration of that read.
+        self._packed = Z64
+        self.packs = _last_pack_number(archive.manifest, cluster)
+        self._uploaded: set[bytes] = set()  # digests of the blobs stored for the current segment
+        self.segments = 0
+        self.pool: ThreadPoolExecutor
+        self.on_bytes: Callable[[int], object] = lambda _: None
+
+    def write(self, begin: bytes) -> tuple[SegmentInfo, Progress]:
+        """Write the next segment without publishing it, and return it with its statistics."""
+        if self._pages is None:
+            pages = transaction_pages(
+                self._cluster, next_tid(begin), self._point, self._point, packs_after=self.packs
+            )
+            self._pages = chain.from_iterable(map(split_page, self._read_ahead(pages)))
+        transactions = blobs = blob_bytes = blobs_told = 0
+        until = time.monotonic() + MAX_SEGMENT_SECONDS
+        self._uploaded.clear()
+
+        def fill(writer: SegmentWriter) -> tuple[bytes, bytes]:
+            nonlocal transactions, blobs, blob_bytes, blobs_told
+            tid = b""
+            for page in self._pages or ():
+                self._packed = max(self._packed, page.packed)
+                packs = deque(page.packs)
+                for each in page.transactions:
+                    while packs and packs[0].after < each.tid:
+                        self._write_pack_event(writer, packs.popleft())
+                    if each.tid != tid:
+                        tid = each.tid
+                        transactions += 1
+                        status = each.status.decode("latin-1") or " "
+                        writer.add_transaction(
+                            TransactionHeader(tid, status, each.user, each.description, each.extension)
+                        )
+                    found = self._copy_blobs(tid, each)
+                    blobs += len(found)
+                    blob_bytes += sum(each.size for each in found.values())
+                    for record in each.records:
+                        data = None if record.no_data else record.data
+                        writer.add_revision(Revision(record.oid, data, record.data_tid, found.get(record.oid)))
+                for pack in packs:
+                    self._write_pack_event(writer, pack)
+                self.on_bytes(page.ByteSize() + blob_bytes - blobs_told)
+                blobs_told = blob_bytes
+                enough = (
+                    writer.written >= MAX_SEGMENT_BYTES
+                    or blob_bytes >= MAX_SEGMENT_BLOB_BYTES
+                    or time.monotonic() >= until
+                )
+                if enough and tid and not page.position:
+                    return tid, self._whole_from(begin)
+            self._pages = None
+            return self._point, self._whole_from(begin)
+
+        part = self._archive.write(begin, fill)
+        self._archive.store.flush()
+        return part, Progress(part.last, transactions, part.records, blobs, part.size + blob_bytes)
+
+    def publish_next_segment(self, done: Progress, source: SourceState) -> Progress:
+        """Write and publish the next segment, and return the updated progress."""
+        begin = done.last
+        part, more = self.write(begin)
+
+        def add(old: Manifest) -> Manifest | None:
+            if old.last != begin or is_superseded(old, self._cluster):
+                return None  # another run has continued the backup
+            is_final = part.last == self._point
+            complete_at = source.complete_at if is_final else min(old.checked, source.complete_at)
+            return replace(
+                _record_source(old, self._cluster, complete_at),
+                parts=[*old.parts, part],
+                packed=max(old.packed, self._packed),
+                packs=self.packs,
+            )
+
+        self._archive.publish(add)
+        manifest = self._archive.manifest
+        is_published = part in manifest.parts
+        if not is_published:
+            check_history(self._archive, self._cluster, self._cluster.read_point())
+        if not is_published or manifest.last != part.last:
+            # The other run's segments may end before or after this segment, so read on from where they end.
+            self._pages, self.packs = None, _last_pack_number(manifest, self._cluster)
+        self.segments += 1
+        return Progress(
+            manifest.last,
+            done.transactions + more.transactions,
+            done.records + more.records,
+            done.blobs + more.blobs,
+            done.bytes + more.bytes,
+        )
+
+    def _read_ahead(self, pages: Iterator[pb.Transactions]) -> Iterator[pb.Transactions]:
+        """Yield the pages, reading the next page while the caller writes the current one."""
+        coming = self.pool.submit(self._next_page, pages)
+        while (page := coming.result()) is not None:
+            coming = self.pool.submit(self._next_page, pages)
+            yield page
+
+    def _next_page(self, pages: Iterator[pb.Transactions]) -> pb.Transactions | None:
+        """Read the next page. If other clients are committing, pause first so that they are not slowed down."""
+        if self._latest_tid != (newest := self._cluster.invalidations.latest):
+            time.sleep(min(THROTTLE_FACTOR * self._read_seconds, MAX_THROTTLE_SECONDS))
+            newest = self._cluster.invalidations.latest
+        begun = time.monotonic()
+        page = next(pages, None)
+        self._latest_tid, self._read_seconds = newest, time.monotonic() - begun
+        return page
+
+    def _write_pack_event(self, writer: SegmentWriter, event: pb.PackEvent) -> None:
+        self.packs = event.number
+        if event.oids or not event.last:
+            writer.add_pack_event(PackEvent(event.tid, event.collect, event.oids))
+        # A cluster that replicates from the backup removes nothing until it has the complete list of garbage.
+        if event.last:
+            writer.add_pack_event(PackEvent(event.tid, False))
+
+    def _whole_from(self, begin: bytes) -> bytes:
+        return self._packed if self._packed > begin else Z64
+
+    def _copy_blobs(self, tid: bytes, transaction: pb.CommittedTransaction) -> dict[bytes, BlobInfo]:
+        """Copy a transaction's blobs into the store, and return their descriptions by oid."""
+        blobs = {record.oid: record.blob for record in transaction.records if record.HasField("blob")}
+        if not blobs:
+            return {}
+        return dict(
+            zip(blobs, self.pool.map(lambda oid: self.copy_blob(oid, tid, blobs[oid]), blobs), strict=True)
+        )
+
+    def copy_blob(self, oid: bytes, tid: bytes, blob: pb.Blob) -> BlobInfo:
+        store = self._archive.store
+        path = store.create_temporary_file()
+        try:
+            with path.open("r+b") as file:
+                digest = download(self._cluster, oid, tid, tid, file.fileno(), _HashingSink).total.digest()
+            if digest not in self._uploaded:  # some stores throttle repeated writes of one key
+                self._uploaded.add(digest)
+                store.move_in(path, blob_name(digest))
+        finally:
+            path.unlink(missing_ok=True)
+        return BlobInfo(digest, blob.size, blob.crc32c)

@@ -1,0 +1,197 @@
+"""Model tests of backup sets: transfers between databases, packs, prunes, and changes of the catalog.
+
+The oracle is the list of acknowledged transfers and the catalog at each backup run. It shares no code with the
+backup. `--thorough` runs longer histories, and `--seed` repeats one.
+"""
+
+import itertools
+import re
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import pytest
+import ZODB
+from raftstorage.client import BackupStorage, ClientStorage
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import NoSuchMoment
+from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.ops.backups import cuts
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.prune import Retention
+from raftstorage.ops.backups.set_job import BackupSetJob
+from raftstorage.proto.tids import Z64, timestamp_tid
+
+from tests.support.in_process import Nodes
+from tests.support.ledger import Ledgers, read_entries, run, run_json
+from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
+
+KEEP = Retention(days=3, weeks=2)
+
+
+class Model(ExitStack):
+    """A node, its backup, and the oracle. Each database has a label that never changes; 0 is the default one."""
+
+    def __init__(self, directory, location):
+        super().__init__()
+        nodes = self.enter_context(closing(Nodes(directory, count=1)))
+        nodes.wait_for_features()
+        self.directory, self.location, self.nodes = directory, location, nodes.addresses
+        self.catalog = Catalog(self.nodes)
+        self.names = {0: "1"}
+        self.transfers = []  # (tid, entry, labels)
+        self.runs = []  # (time as a tid, names by label)
+        self._numbers = itertools.count(1)
+        self._ledgers = Ledgers({})
+        self.callback(lambda: [each.close() for each in self._ledgers.databases.values()])
+
+    def create(self, name):
+        self.catalog.create(name)
+        self.names[next(self._numbers)] = name
+
+    def rename(self, label, name):
+        self._disconnect(label)
+        self.catalog.rename(self.names[label], name)
+        self.names[label] = name
+
+    def drop(self, label):
+        self._disconnect(label)
+        self.catalog.drop(self.names.pop(label), force=True)
+
+    def _disconnect(self, label):
+        if label in self._ledgers.databases:
+            self._ledgers.databases.pop(label).close()
+
+    def transfer(self, rng):
+        labels = rng.sample(sorted(self.names), rng.randint(1, min(3, len(self.names))))
+        for label in set(labels) - self._ledgers.databases.keys():
+            self._ledgers.databases[label] = ZODB.DB(ClientStorage(f"{self.nodes}/{self.names[label]}"))
+        entry = next(self._numbers)
+        self.transfers.append((self._ledgers.transfer(entry, *labels), entry, labels))
+
+    def pack(self, label):
+        with open_cluster(f"{self.nodes}/{self.names[label]}", "pack", 60.0, read_only=False) as cluster:
+            admin.pack(cluster, timestamp_tid(time.time()), True)
+
+    def back_up(self, keep=None):
+        begun = timestamp_tid(time.time() - 0.001)  # the leader reports its clock in milliseconds
+        with BackupSetJob(self.open_set(), self.nodes, 60.0, keep) as job:
+            result = job.run()
+        assert not result.errors
+        assert all("dropped" in each for each in result.warnings)
+        self.runs.append((timestamp_tid(result.cut.time), dict(self.names)))
+        assert begun <= self.runs[-1][0] <= timestamp_tid(time.time())
+
+    def open_set(self):
+        return BackupSet(open_store(self.location))
+
+    def expect(self, at):
+        names = next(names for run_at, names in self.runs if run_at >= at)
+        return {
+            name: tuple(entry for tid, entry, labels in self.transfers if tid <= at and label in labels)
+            for label, name in names.items()
+        }
+
+    def read(self, at):
+        """Read the ledgers that a restore would get, directly from the backup."""
+        found = {}
+        for name, archive, point in self.open_set().resolve(at):
+            found[name] = ()
+            if archive.last_transaction(point) != Z64:
+                with closing(ZODB.DB(BackupStorage(archive.store.name, at=point))) as db, db.transaction() as view:
+                    found[name] = view.root().get("entries", ())
+        return found
+
+    def restore(self, at):
+        with closing(Nodes(self.directory / f"restored-{next(self._numbers)}", count=1)) as target:
+            names = run_json("restore", self.location, "--all", "--at", at.hex(), "--to", target.addresses)[
+                "databases"
+            ]
+            return {name: read_entries(f"{target.addresses}/{name}") for name in names}
+
+
+@pytest.mark.parametrize("steps", [12, pytest.param(45, marks=pytest.mark.thorough)])
+def test_every_accepted_time_matches_the_oracle_and_retained_times_are_accepted(steps, rng, tmp_path, monkeypatch):
+    # The date is in the future, because grpcio computes its deadlines from `time.time`.
+    clock = SimulatedTime(monkeypatch, "2100-01-01T05:00")
+    monkeypatch.setattr(cuts, "MIN_RETAINED_MANIFESTS", 1)
+    begin = clock.now
+    with Model(tmp_path, str(tmp_path / "backup")) as model:
+        model.create("a")
+        model.transfer(rng)
+        first = model.transfers[0][0]
+        for step in range(steps):
+            for _ in range(rng.randint(1, 3)):
+                clock.advance(rng.randint(1, 30) * 3600 + 61)
+                unused = [name for name in "abcd" if name not in model.names.values()]
+                named, dice = sorted(model.names)[1:], rng.random()
+                if unused and (dice < 0.15 or not named):
+                    model.create(rng.choice(unused))
+                elif unused and dice < 0.25:
+                    model.rename(rng.choice(sorted(model.names)), rng.choice(unused))
+                elif len(named) > 1 and dice < 0.35:
+                    model.drop(rng.choice(named))
+                model.transfer(rng)
+            clock.advance(60)
+            model.back_up(KEEP if step == steps - 1 or rng.random() < 0.5 else None)
+            clock.date_files(tmp_path / "backup")
+            if rng.random() < 0.5:
+                model.pack(rng.choice(sorted(model.names)))
+
+        monday = (clock.now // DAY - (clock.now // DAY + 3) % 7) * DAY
+        retained = [monday - 1, monday - 7 * DAY - 1, *(clock.now - rng.uniform(1, 2.9 * DAY) for _ in range(4))]
+        for at in [*(timestamp_tid(each) for each in retained if each > begin + 60), model.transfers[-1][0]]:
+            assert model.read(at) == model.expect(at)
+        times = [timestamp_tid(rng.uniform(begin + 60, clock.now - 1)) for _ in range(steps)]
+        ranges = model.open_set().common_ranges()
+        for at in [first, *times, *(tid for tid, _, _ in rng.sample(model.transfers, steps // 2))]:
+            try:
+                found, refusal = model.read(at), ""
+            except NoSuchMoment as error:
+                refusal = str(error)
+            assert bool(refusal) != any(low <= at <= high for low, high in ranges)
+            if refusal:
+                at = bytes.fromhex(rng.choice(re.findall(r"\((\w{16})\)", refusal)))
+                found = model.read(at)
+            assert found == model.expect(at)
+        assert model.restore(at) == model.expect(at)
+        run("backup", "verify", model.location)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("store", "restores"), [("bucket", 1), ("directory", 50)])
+def test_no_transfer_is_split_by_a_backup_during_commits_and_packs(store, restores, rng, tmp_path, request):
+    location = request.getfixturevalue("bucket") + "/all" if store == "bucket" else str(tmp_path / "backup")
+    stop = threading.Event()
+
+    def repeat(work, pause):
+        while not stop.wait(pause):
+            work()
+
+    with Model(tmp_path, location) as model, ThreadPoolExecutor(2) as pool:
+        model.create("a")
+        model.create("b")
+        model.back_up()
+        model.transfer(rng)
+        labels = itertools.cycle(model.names)
+        workers = [
+            pool.submit(repeat, lambda: model.transfer(rng), 0.01),
+            pool.submit(repeat, lambda: model.pack(next(labels)), 0.1),
+        ]
+        cuts_seen = []
+        try:
+            for _ in range(1 + restores // 5):
+                model.back_up()
+                cuts_seen.append(model.open_set().latest_cut())
+        finally:
+            stop.set()
+        for worker in workers:
+            worker.result()
+        for cut, (tid, _, changed) in itertools.product(cuts_seen, model.transfers):
+            assert len({tid <= cut.databases[label].last for label in changed}) == 1
+        model.back_up()
+        for tid, _, _ in rng.choices(model.transfers, k=restores):
+            assert model.restore(tid) == model.expect(tid)

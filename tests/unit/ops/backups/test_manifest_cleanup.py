@@ -1,0 +1,188 @@
+"""Cleanups and publications must not destroy needed files, despite other runs, wrong clocks and corruption."""
+
+import os
+import shutil
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from raftstorage.client import Blob
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing
+from raftstorage.ops.backups import prune as prune_module
+from raftstorage.ops.backups.verify import verify
+
+from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
+
+DAY = 86400
+
+
+class Job:
+    """A database and its backup, after the first run."""
+
+    def __init__(self, directory, db):
+        self.db, self.address, self.location = db, f"embedded:{directory}/data", directory / "backup"
+        commit_blob(db)
+        self.run()
+
+    def run(self, status=0):
+        return run_cli(status, "backup", self.location, "--from", self.address)
+
+    def open(self):
+        return Archive(open_store(str(self.location)))
+
+    def prune(self, keep="0d"):
+        prune_module.prune(self.open(), prune_module.parse_retention(keep))
+
+    def store_document(self, data):
+        with self.db.transaction() as connection:
+            if "document" not in connection.root():
+                connection.root()["document"] = Blob()
+            with connection.root()["document"].open("w") as file:
+                file.write(data)
+        self.run()
+
+    def age_files(self):
+        for path in self.location.rglob("*"):
+            os.utime(path, (path.stat().st_mtime - DAY,) * 2)
+
+    def latest_manifest(self):
+        return min(self.location.glob("BACKUP-*"))
+
+    def assert_complete(self):
+        assert read_manifest(self.location).last == self.db.storage.lastTransaction()
+        assert verify(self.open()) == []
+
+
+@pytest.fixture
+def job(tmp_path):
+    with open_database(f"embedded:{tmp_path}/data", blob_dir=tmp_path / "blobs") as db:
+        yield Job(tmp_path, db)
+
+
+def before_first_call(monkeypatch, owner, name, action):
+    method = getattr(owner, name)
+
+    def wrapper(*args):
+        monkeypatch.setattr(owner, name, method)
+        action()
+        return method(*args)
+
+    monkeypatch.setattr(owner, name, wrapper)
+
+
+def test_prune_with_a_fast_clock_spares_the_files_of_a_running_backup(job, monkeypatch):
+    job.age_files()
+    commit_blob(job.db)
+    monkeypatch.setattr(prune_module, "time", SimpleNamespace(time=lambda: time.time() + 700 * DAY))
+    before_first_call(monkeypatch, DirectoryStore, "flush", lambda: job.prune("7d"))
+    job.run()
+    job.assert_complete()
+
+
+def test_prune_spares_a_blob_that_was_uploaded_again_after_the_listing(job):
+    job.store_document(b"first")
+    job.store_document(b"second")
+    job.prune()
+    job.age_files()
+    archive = job.open()
+    obsolete = prune_module.preview(archive, prune_module.Retention()).deleted
+    assert any(file.name.startswith("blobs/") for file in obsolete)
+    job.store_document(b"first")
+    archive.delete(obsolete)
+    job.assert_complete()
+
+
+def test_a_listing_without_the_latest_manifests_does_not_orphan_their_files(job, monkeypatch):
+    job.age_files()
+    listed = list(job.open().store.files("BACKUP-"))
+    job.store_document(b"new")
+    job.age_files()
+    files = DirectoryStore.files
+    with monkeypatch.context() as patch:
+        names = {file.name for file in listed}
+        patch.setattr(
+            DirectoryStore,
+            "files",
+            lambda store, prefix: (f for f in files(store, prefix) if prefix != "BACKUP-" or f.name in names),
+        )
+        job.prune("7d")
+    job.assert_complete()
+
+
+def test_no_segment_is_deleted_while_another_is_lost(job):
+    job.store_document(b"first")
+    job.prune()
+    job.age_files()
+    archive = job.open()
+    assert any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+    (job.location / archive.manifest.parts[0].name).unlink()
+    segments = set(job.location.glob("segments/*"))
+    archive.clean_up()
+    assert set(job.location.glob("segments/*")) == segments
+
+
+def test_prune_does_not_publish_a_segment_that_was_deleted_after_its_check(job, monkeypatch):
+    job.store_document(b"first")
+    old = set(job.location.glob("segments/*"))
+
+    def delete_new_segments():
+        for path in set(job.location.glob("segments/*")) - old:
+            path.unlink()
+
+    before_first_call(monkeypatch, Archive, "publish", delete_new_segments)
+    with pytest.raises(Missing, match="deleted before a manifest listed it"):
+        job.prune()
+    job.assert_complete()
+
+
+def test_a_slow_writer_does_not_reuse_the_number_of_a_deleted_manifest(job):
+    slow = job.open()
+    job.open().publish(lambda old: old)
+    successor = job.latest_manifest()
+    job.store_document(b"first")
+    successor.unlink()
+    slow.publish(lambda old: replace(old, pruned=1.0))
+    assert read_manifest(job.location).pruned == 1.0
+    job.assert_complete()
+
+
+def test_a_run_does_not_publish_into_another_backup_after_a_disk_swap(job, tmp_path):
+    running = job.open()
+    shutil.rmtree(job.location)
+    job.run()
+    other = read_manifest(job.location)
+    assert other.number == running.manifest.number
+    with pytest.raises(BackupError, match="another backup"):
+        running.publish(lambda old: old)
+    assert read_manifest(job.location) == other
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_a_run_continues_after_a_corrupt_latest_manifest(job, tmp_path, caplog, is_idle):
+    job.store_document(b"first")
+    manifests = sorted(job.location.glob("BACKUP-*"))
+    for path in manifests[: 1 if is_idle else 2]:
+        path.write_bytes(b"")
+    assert "is corrupt" in run_cli(1, "restore", job.location, "--dir", tmp_path / "restored")
+    job.run()
+    assert sum(f"{manifests[0].name} is corrupt" in message for message in caplog.messages) == 1
+    job.assert_complete()
+
+
+def test_a_run_stops_if_no_manifest_is_intact(job):
+    for path in job.location.glob("BACKUP-*"):
+        path.write_bytes(b"")
+    files = set(job.location.rglob("*"))
+    assert "is corrupt" in job.run(1)
+    assert set(job.location.rglob("*")) == files
+
+
+def test_the_longest_rule_keeps_everything(job):
+    job.store_document(b"first")
+    before = job.open().spans()
+    job.prune("9999d,9999w,9999m,9999y")
+    assert job.open().spans() == before

@@ -1,0 +1,140 @@
+"""`restore --dir` fills a directory that the operator has prepared."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from raftstorage.client import Blob
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.locks import FileLock
+from raftstorage.ops.backups.restore import LOCK, WORK_PREFIX, restore_into
+from raftstorage.ops.cli import app
+from typer.testing import CliRunner
+
+CONTENT = b"picture" * 300_000
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory):
+    path = tmp_path_factory.mktemp("backup")
+    with open_database(f"embedded:{path}/data", blob_dir=path / "blobs") as db, db.transaction() as connection:
+        connection.root["blob"] = Blob(CONTENT)
+    run("backup", path / "backup", "--from", f"embedded:{path}/data")
+    return str(path / "backup")
+
+
+@pytest.fixture
+def target(tmp_path):
+    path = tmp_path / "target"
+    path.mkdir()
+    return path
+
+
+def run(*args, status=0):
+    result = CliRunner().invoke(app, [str(word) for word in args])
+    assert result.exit_code == status, (result.output, result.exception)
+    return result.output
+
+
+def restore(backup, directory, progress=None):
+    archive = Archive(open_store(backup))
+    restore_into(archive, archive.resolve_point(None), directory, progress)
+
+
+def assert_restored(directory):
+    assert not list(directory.glob(f"{WORK_PREFIX}*"))
+    with (
+        open_database(f"embedded:{directory}", blob_dir=directory.parent / "blobs") as db,
+        db.connect() as connection,
+        connection.root["blob"].open() as file,
+    ):
+        assert file.read() == CONTENT
+
+
+@pytest.mark.parametrize("name", ["../target", "../link", "."])
+def test_prepared_directory_keeps_its_inode_and_mode(backup, target, monkeypatch, name):
+    (target / "lost+found").mkdir()
+    target.chmod(0o2710)
+    link = target.with_name("link")
+    link.symlink_to(target)
+    before = target.stat()
+    monkeypatch.chdir(target)
+    run("restore", backup, "--dir", name)
+    assert (target.stat().st_ino, target.stat().st_mode) == (before.st_ino, before.st_mode)
+    assert link.is_symlink() and (target / "lost+found").is_dir()
+    assert_restored(target)
+
+
+def test_link_to_a_missing_directory_stays_a_link(backup, tmp_path):
+    (tmp_path / "link").symlink_to("new")
+    run("restore", backup, "--dir", tmp_path / "link")
+    assert (tmp_path / "link").is_symlink()
+    assert_restored(tmp_path / "new")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can restore for another user")
+def test_restored_files_belong_to_the_owner_of_the_directory(backup, target):
+    os.chown(target, 12345, 23456)
+    run("restore", backup, "--dir", target)
+    assert (target / "node.json").exists()
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in (target, *target.rglob("*"))} == {(12345, 23456)}
+
+
+def test_mount_point(backup, target):
+    def run_in_namespace(script):
+        command = ["sh", "-c", f"unshare -m sh -c {shlex.quote(f'mount -t tmpfs none target && {script}')}"]
+        return subprocess.run(command, cwd=target.parent, capture_output=True, text=True, check=False)
+
+    if (probe := run_in_namespace("true")).returncode:
+        pytest.skip(f"cannot mount in a private namespace: {probe.stderr}")
+    command = shlex.join(
+        [str(Path(sys.executable).with_name("raftstorage")), "restore", backup, "--dir", "target"]
+    )
+    result = run_in_namespace(f"{command} && cp -a target copy")
+    assert result.returncode == 0, result.stderr
+    assert_restored(target.with_name("copy"))
+
+
+def test_directory_with_other_files_is_refused(backup, target):
+    (target / ".profile").touch()
+    assert "not empty" in run("restore", backup, "--dir", target, status=2)
+
+
+def test_node_that_starts_during_the_restore_is_not_overwritten(backup, target):
+    with pytest.raises(BackupError, match="not empty"):
+        restore(backup, target, lambda *_: (target / "node.json").write_text("another node"))
+    assert [path.read_text() for path in target.iterdir()] == ["another node"]
+
+
+def test_failure_while_moving_leaves_the_directory_empty(backup, target, monkeypatch):
+    original = Path.replace
+
+    def replace(path, destination):
+        if destination == target / "node.json":
+            raise OSError("disk failure")
+        return original(path, destination)
+
+    monkeypatch.setattr(Path, "replace", replace)
+    with pytest.raises(OSError, match="disk failure"):
+        restore(backup, target)
+    assert list(target.iterdir()) == []
+
+
+def test_work_directory_of_another_restore(backup, target):
+    work = target / f"{WORK_PREFIX}other"
+    (work / "node").mkdir(parents=True)
+    lock = FileLock.try_acquire(work / LOCK)
+    with pytest.raises(BackupError, match="another restore"):
+        restore(backup, target)
+    lock.release()
+    (work / LOCK).touch()  # what a killed restore leaves
+    run("restore", backup, "--dir", target)
+    assert_restored(target)

@@ -1,0 +1,121 @@
+"""Truncated, altered, swapped or missing backup files are reported by name, and never yield wrong data."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+from raftstorage.client import Blob
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive, blob_name
+from raftstorage.client.backup.segment import Revision
+from raftstorage.client.backup.storage import BackupStorage
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.ops.backups.restore import _Source
+from raftstorage.ops.backups.verify import verify
+from raftstorage.ops.backups.writer import back_up
+
+from tests.unit.ops.backups.comparison import digest
+
+
+def made(directory: Path, count: int = 3) -> Path:
+    """Each transaction is in a segment of its own, and has a blob."""
+    location = directory / "backup"
+    with open_database(f"embedded:{directory}/data", blob_dir=directory / "blobs") as db:
+        for number in range(count):
+            with db.transaction() as connection:
+                connection.root[str(number)] = Blob(b"%d" % number * 1000)
+            back_up(Archive(open_store(str(location))), db.storage.cluster)
+    return location
+
+
+def restored(location: Path) -> list[object]:
+    """Return everything that a restore reads."""
+    archive = Archive(open_store(str(location)))
+    source = _Source(archive, archive.manifest.restore_chain(archive.manifest.last), archive.manifest.last)
+    found: list[object] = []
+    for transaction in source.iterator():
+        found.append(transaction.tid)
+        for record in transaction:
+            assert isinstance(record, Revision)
+            file = source.blob_of(record)
+            found.append((record, file and file.read()))
+    return found
+
+
+def read_contents(location: Path) -> str:
+    storage = BackupStorage(str(location))
+    return digest(storage, storage.lastTransaction())
+
+
+def files(location: Path) -> list[Path]:
+    """Return the files that the backup uses, starting with the latest manifest."""
+    archive = Archive(open_store(str(location)))
+    parts = [location / part.name for part in archive.manifest.parts]
+    blobs = [
+        location / blob_name(each) for part in archive.manifest.parts for each, _ in archive.segment(part).blobs()
+    ]
+    return [min(location.glob("BACKUP-*")), *parts, *blobs]
+
+
+def refused(location: Path, path: Path, expected: tuple[list[object], str]) -> None:
+    name = path.name
+    try:
+        output = "\n".join(verify(Archive(open_store(str(location)))))
+    except BackupError as error:
+        output = str(error)
+    assert name in output
+    with pytest.raises(BackupError, match=name):
+        restored(location)
+    with suppress(BackupError):  # this reads only parts of the files
+        assert read_contents(location) == expected[1]
+
+
+def test_corruption_is_reported_and_never_returned(tmp_path: Path, rng: random.Random) -> None:
+    location = made(tmp_path)
+    expected = restored(location), read_contents(location)
+    assert verify(Archive(open_store(str(location)))) == []
+    for path in files(location):
+        data = path.read_bytes()
+
+        def altered(data: bytes = data) -> bytes:
+            at = rng.randrange(len(data))
+            return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+
+        def cut(data: bytes = data) -> bytes:
+            return data[: rng.randrange(len(data))]
+
+        kinds: list[Callable[[], bytes]] = [altered] * 20 + [cut] * 5
+        for kind in kinds:
+            path.write_bytes(kind())
+            refused(location, path, expected)
+        path.write_bytes(data)
+    assert (restored(location), read_contents(location)) == expected
+
+
+def test_exchanged_and_missing_files(tmp_path: Path) -> None:
+    location, other = made(tmp_path), made(tmp_path / "other")
+    expected = restored(location), read_contents(location)
+    found, foreign = files(location), files(other)
+    kept_manifest = shutil.copy(found[0], tmp_path)
+    for path, others in [*pairwise(found), *pairwise(reversed(found)), *zip(found[1:], foreign[1:], strict=True)]:
+        if path.read_bytes() == others.read_bytes():
+            continue  # a blob's name depends only on its content
+        kept = path.rename(path.with_name(".kept"))
+        shutil.copy(others, path)
+        refused(location, path, expected)
+        kept.replace(path)
+    shutil.copy(foreign[0], found[0])  # the manifest lists files of another backup
+    refused(location, foreign[1], expected)
+    shutil.copy(kept_manifest, found[0])
+    for path in found[1:]:
+        kept = path.rename(path.with_name(".kept"))
+        refused(location, path, expected)
+        kept.replace(path)
+    assert (restored(location), read_contents(location)) == expected

@@ -1,0 +1,48 @@
+"""The first backup throttles itself while other clients commit. The test uses a mock clock."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.ops.backups import writer
+from raftstorage.ops.backups.writer import THROTTLE_FACTOR, back_up
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.unit.ops.backups.helpers import commit, one_by_one
+
+#: The time that reading one page takes.
+SECONDS = 0.1
+
+
+@pytest.mark.parametrize("busy", [True, False])
+def test_backup_pauses_after_each_page_while_others_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, busy: bool
+) -> None:
+    now, pages, pauses = 0.0, 0, list[float]()
+
+    def read(*args: Any, **options: Any) -> Iterator[pb.Transactions]:
+        nonlocal now, pages
+        for page in one_by_one(*args, **options):
+            now += SECONDS
+            pages += 1
+            if busy:
+                commit(db)
+            yield page
+
+    monkeypatch.setattr(writer, "transaction_pages", read)
+    clock = SimpleNamespace(time=time.time, monotonic=lambda: now, sleep=pauses.append)
+    monkeypatch.setattr(writer, "time", clock)
+    with open_database(f"embedded:{tmp_path}/data", blob_dir=tmp_path / "blobs") as db:
+        for _ in range(6):
+            commit(db)
+        back_up(Archive(open_store(f"{tmp_path}/backup")), db.storage.cluster)
+    assert pages > 6
+    assert [rest for rest in pauses if rest] == pytest.approx([THROTTLE_FACTOR * SECONDS] * pages if busy else [])
