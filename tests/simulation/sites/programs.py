@@ -34,7 +34,13 @@ from tests.simulation.sites.threads import SimThread
 from tests.simulation.world import Exit, SimLoop, Violation, World
 
 #: Prefixes of the modules that run inside programs, and are patched to use the simulation.
-PATCHED_MODULE_PREFIXES = ("raftstorage.client.", "raftstorage.ops.commands.")
+PATCHED_MODULE_PREFIXES = (
+    "raftstorage.client.",
+    "raftstorage.ops.backups.",
+    "raftstorage.ops.commands.",
+    "raftstorage.ops.sites.",
+    "raftstorage.ops.tier.",
+)
 
 
 class Program:
