@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 from datetime import date
+from decimal import Decimal
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -21,12 +22,16 @@ from raftstorage.ops.local import LocalCluster
 from ZODB.blob import is_blob_record
 
 from tests.e2e.membership import SECONDS, raftstorage, wait_until_settled
-from tests.e2e.released import DATA, Release, releases, software, unpack
+from tests.e2e.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
 from tests.e2e.upgrades.campaign import Plan, run
 from tests.support.commands import ForkedCluster
 
-OLDEST = "5f140a9"
 RELEASES = pytest.mark.parametrize("release", releases())
+#: For tests that run an earlier release's code, which is slow. CI runs the oldest and the previous release.
+SAMPLED_RELEASES = pytest.mark.parametrize(
+    "release",
+    [pytest.param(each, marks=() if each in (OLDEST, PREVIOUS) else pytest.mark.thorough) for each in releases()],
+)
 #: Runs under an earlier release, and fills a persistent cache.
 WRITER = """
 import sys, ZODB, raftstorage.client
@@ -145,7 +150,36 @@ def test_a_stored_backup_is_verified_continued_and_restored(release, tmp_path, i
         check_library(connection, edited=True)
 
 
-@RELEASES
+def check_tenant(uri, name, blob_dir):
+    """Read the blob and query the collection of one database in the `hosting` sample, and change an invoice."""
+    with client.open(uri, blob_dir=blob_dir) as db, db.transaction() as connection:
+        with connection.root["picture"].open() as picture:
+            assert picture.read() == name.encode() * 30_000
+        invoices = connection.root["invoices"]
+        assert not invoices.check()
+        assert invoices.find(customer="émile").count() == 100
+        invoices.find(customer="Zoe", period=7).one().total += 1
+        assert invoices.find().sum("total") == Decimal(sum(range(300))) / 4 + 1
+
+
+@pytest.mark.parametrize("release", releases("hosting"))
+def test_named_databases_with_a_blob_store_and_a_backup_stay_usable(release, tmp_path, import_from):
+    import_from(DATA)
+    directory, store, backup = (unpack(release, f"hosting{each}", tmp_path) for each in ("", "-store", "-backup"))
+    with ForkedCluster(nodes=3, directory=directory, blob_store=str(store)) as cluster:
+        for name in ("shop", "blog"):
+            check_tenant(f"{cluster.addresses}/{name}", name, tmp_path / name)
+        for command in (
+            ["restore", str(backup), "--storage", "shop", "--dir", str(tmp_path / "restored")],
+            ["blobs", "verify", str(store), "--from", cluster.addresses],
+            ["backup", str(backup), "--from", cluster.addresses, "--all"],
+        ):
+            status, _, err = raftstorage(*command)
+            assert status == 0, err
+    check_tenant(f"embedded:{tmp_path / 'restored'}", "shop", tmp_path / "blobs")
+
+
+@SAMPLED_RELEASES
 def test_an_upgrade_node_by_node_under_load(release: str, tmp_path: Path) -> None:
     """A short run of `tests.e2e.upgrades`, with few clients and no downgrade."""
     old = software(release)
@@ -154,7 +188,7 @@ def test_an_upgrade_node_by_node_under_load(release: str, tmp_path: Path) -> Non
     assert report.checked.linearizable
 
 
-@RELEASES
+@SAMPLED_RELEASES
 def test_cache_written_by_an_earlier_release_is_used(
     release: str, tmp_path: Path, shared_cluster: LocalCluster
 ) -> None:
