@@ -47,6 +47,8 @@ DATABASES_LEVEL = 12
 LARGE_CHUNKS_LEVEL = 12
 #: From this feature level on, merged packs collect garbage only if the pack with the latest tid does.
 PACK_MERGE_LEVEL = 12
+#: The feature level that adds quotas, and the owners of subscriptions.
+QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

@@ -157,7 +157,7 @@ class DatabasesReply(_message.Message):
     def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ...) -> None: ...
 
 class DatabaseStatus(_message.Message):
-    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed")
+    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "quota", "offloaded_bytes")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +169,8 @@ class DatabaseStatus(_message.Message):
     PACK_WANTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     FOLLOWED_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
+    OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     number: int
@@ -180,29 +182,43 @@ class DatabaseStatus(_message.Message):
     pack_wanted: bytes
     copies: _containers.RepeatedCompositeFieldContainer[Copy]
     followed: Followed
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ...) -> None: ...
+    quota: int
+    offloaded_bytes: int
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ...) -> None: ...
 
 class ChangeDatabasesRequest(_message.Message):
-    __slots__ = ("request_id", "create", "rename", "drop", "dry_run")
+    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "dry_run")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     CREATE_FIELD_NUMBER: _ClassVar[int]
     RENAME_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
+    SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     create: CreateDatabases
     rename: RenameDatabase
     drop: DropDatabase
+    set_quota: SetDatabaseQuota
     dry_run: bool
-    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CreateDatabases, _Mapping]] = ..., rename: _Optional[_Union[RenameDatabase, _Mapping]] = ..., drop: _Optional[_Union[DropDatabase, _Mapping]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CreateDatabases, _Mapping]] = ..., rename: _Optional[_Union[RenameDatabase, _Mapping]] = ..., drop: _Optional[_Union[DropDatabase, _Mapping]] = ..., set_quota: _Optional[_Union[SetDatabaseQuota, _Mapping]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class CreateDatabases(_message.Message):
-    __slots__ = ("names", "if_missing")
+    __slots__ = ("names", "if_missing", "quota")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     IF_MISSING_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     if_missing: bool
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., if_missing: _Optional[bool] = ...) -> None: ...
+    quota: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., if_missing: _Optional[bool] = ..., quota: _Optional[int] = ...) -> None: ...
+
+class SetDatabaseQuota(_message.Message):
+    __slots__ = ("name", "quota")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    quota: int
+    def __init__(self, name: _Optional[str] = ..., quota: _Optional[int] = ...) -> None: ...
 
 class RenameDatabase(_message.Message):
     __slots__ = ("name", "new_name")

@@ -334,7 +334,7 @@ class Invalidation(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., oids: _Optional[_Iterable[bytes]] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("code", "reason", "message", "oid", "serial", "expected_serial", "leader", "data", "retry_after_ms")
+    __slots__ = ("code", "reason", "message", "oid", "serial", "expected_serial", "leader", "data", "retry_after_ms", "over_quota")
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -344,6 +344,7 @@ class Failure(_message.Message):
     LEADER_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    OVER_QUOTA_FIELD_NUMBER: _ClassVar[int]
     code: int
     reason: Reason
     message: str
@@ -353,7 +354,8 @@ class Failure(_message.Message):
     leader: Leader
     data: bytes
     retry_after_ms: int
-    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[Reason, str]] = ..., message: _Optional[str] = ..., oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., expected_serial: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., data: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ...) -> None: ...
+    over_quota: bool
+    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[Reason, str]] = ..., message: _Optional[str] = ..., oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., expected_serial: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., data: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., over_quota: _Optional[bool] = ...) -> None: ...
 
 class LoadBefore(_message.Message):
     __slots__ = ("oid", "before", "at_least", "in_pieces")
@@ -739,7 +741,7 @@ class Subscriptions(_message.Message):
     def __init__(self, subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., clock: _Optional[int] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
 
 class Subscription(_message.Message):
-    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing")
+    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing", "owner")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
@@ -749,6 +751,7 @@ class Subscription(_message.Message):
     MISSED_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     time: int
@@ -758,7 +761,16 @@ class Subscription(_message.Message):
     missed: bytes
     complete: int
     missing: bool
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ...) -> None: ...
+    owner: SubscriptionOwner
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ...) -> None: ...
+
+class SubscriptionOwner(_message.Message):
+    __slots__ = ("name", "scoped")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SCOPED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    scoped: bool
+    def __init__(self, name: _Optional[str] = ..., scoped: _Optional[bool] = ...) -> None: ...
 
 class Stand(_message.Message):
     __slots__ = ("follow", "pack", "reached", "open", "stop", "told", "following")
@@ -877,16 +889,18 @@ class Lineage(_message.Message):
     def __init__(self, origin: _Optional[str] = ..., promoted: _Optional[int] = ..., other: _Optional[int] = ..., whole: _Optional[bool] = ..., oids: _Optional[int] = ..., without_ids: _Optional[bytes] = ...) -> None: ...
 
 class BlobChunk(_message.Message):
-    __slots__ = ("upload_id", "offset", "data", "crc32c")
+    __slots__ = ("upload_id", "offset", "data", "crc32c", "restored")
     UPLOAD_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     CRC32C_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_FIELD_NUMBER: _ClassVar[int]
     upload_id: bytes
     offset: int
     data: bytes
     crc32c: int
-    def __init__(self, upload_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ...) -> None: ...
+    restored: bool
+    def __init__(self, upload_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., restored: _Optional[bool] = ...) -> None: ...
 
 class BlobStored(_message.Message):
     __slots__ = ("upload_id", "size")
@@ -1261,16 +1275,25 @@ class Command(_message.Message):
     def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
-    __slots__ = ("request_id", "create", "rename", "drop")
+    __slots__ = ("request_id", "create", "rename", "drop", "set_quota")
     class Create(_message.Message):
-        __slots__ = ("names", "ids", "if_missing")
+        __slots__ = ("names", "ids", "if_missing", "quota")
         NAMES_FIELD_NUMBER: _ClassVar[int]
         IDS_FIELD_NUMBER: _ClassVar[int]
         IF_MISSING_FIELD_NUMBER: _ClassVar[int]
+        QUOTA_FIELD_NUMBER: _ClassVar[int]
         names: _containers.RepeatedScalarFieldContainer[str]
         ids: _containers.RepeatedScalarFieldContainer[bytes]
         if_missing: bool
-        def __init__(self, names: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., if_missing: _Optional[bool] = ...) -> None: ...
+        quota: int
+        def __init__(self, names: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ..., if_missing: _Optional[bool] = ..., quota: _Optional[int] = ...) -> None: ...
+    class SetQuota(_message.Message):
+        __slots__ = ("name", "quota")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        QUOTA_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        quota: int
+        def __init__(self, name: _Optional[str] = ..., quota: _Optional[int] = ...) -> None: ...
     class Rename(_message.Message):
         __slots__ = ("name", "new_name")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -1289,11 +1312,13 @@ class CatalogCommand(_message.Message):
     CREATE_FIELD_NUMBER: _ClassVar[int]
     RENAME_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
+    SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     create: CatalogCommand.Create
     rename: CatalogCommand.Rename
     drop: CatalogCommand.Drop
-    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ...) -> None: ...
+    set_quota: CatalogCommand.SetQuota
+    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ...) -> None: ...
 
 class PackCommand(_message.Message):
     __slots__ = ("pack_id", "tid", "collect", "since")
@@ -1308,12 +1333,14 @@ class PackCommand(_message.Message):
     def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ...) -> None: ...
 
 class SubscribeCommand(_message.Message):
-    __slots__ = ("subscribe", "stamp")
+    __slots__ = ("subscribe", "stamp", "owner")
     SUBSCRIBE_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     subscribe: Subscribe
     stamp: int
-    def __init__(self, subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., stamp: _Optional[int] = ...) -> None: ...
+    owner: SubscriptionOwner
+    def __init__(self, subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., stamp: _Optional[int] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ...) -> None: ...
 
 class TierCommand(_message.Message):
     __slots__ = ("tier", "stamp")
