@@ -25,6 +25,14 @@ else:
     from ZODB.ConflictResolution import ConflictResolvingStorage
     from ZODB.Connection import TransactionMetaData
 
+    # ZODB has this exception only from version 6.4 on. Add it, so that `POSException` is complete in every case.
+    if not hasattr(POSException, "StateLoadError"):
+
+        class StateLoadError(POSException.POSError):
+            """An object's state could not be loaded. `__cause__` holds the reason."""
+
+        POSException.StateLoadError = StateLoadError
+
 __all__ = [
     "INSTALLED",
     "Broken",
