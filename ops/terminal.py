@@ -65,7 +65,8 @@ class DeferredOption(str):
 
 def cli_command(command: Callable[P, None]) -> Callable[P, None]:
     """Add error and signal handling to a command function, and --tls if the command connects to nodes."""
-    signature = inspect.signature(command)
+    # typer before 0.29.5 ignores string annotations in an explicit `__signature__`.
+    signature = inspect.signature(command, eval_str=True)
     connects = bool(_ADDRESS_PARAMETERS & signature.parameters.keys())
 
     @wraps(command)
