@@ -7,6 +7,7 @@ frozen descriptor; use it only after adding fields.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -14,6 +15,16 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 SOURCES = ("raft.proto", "storage.proto", "admin.proto")
 FROZEN = HERE / "frozen.binpb"
+
+#: The statements with which generated code refuses a protobuf or grpcio that is older than the generator. They
+#: would make applications upgrade both whenever we upgrade grpcio-tools. The remaining code needs only the
+#: versions that pyproject.toml declares, and `tests/lowest/run` runs it with those.
+_VERSION_CHECKS = re.compile(
+    rb"^from google\.protobuf import runtime_version .*?\n"
+    rb"|^_runtime_version\.ValidateProtobufRuntimeVersion\(.*?^\)\n"
+    rb"|^\nGRPC_GENERATED_VERSION = .*?^    \)\n",
+    re.MULTILINE | re.DOTALL,
+)
 
 
 def _protoc(out: Path, *arguments: str) -> None:
@@ -28,7 +39,8 @@ def _protoc(out: Path, *arguments: str) -> None:
 def generate(out: Path) -> dict[str, bytes]:
     """Run protoc into the empty directory `out`, and return the content of each generated file by name."""
     _protoc(out, f"--python_out={out}", f"--pyi_out={out}", f"--grpc_python_out={out}")
-    return {path.name: path.read_bytes() for path in sorted((out / "raftstorage/proto").iterdir())}
+    paths = sorted((out / "raftstorage/proto").iterdir())
+    return {path.name: _VERSION_CHECKS.sub(b"", path.read_bytes()) for path in paths}
 
 
 def descriptor() -> bytes:
