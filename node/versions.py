@@ -60,7 +60,7 @@ class DiskFormat(NamedTuple):
 DISK = {
     "directory": DiskFormat(reads=(1, 2), writes=2),
     "log": DiskFormat(reads=(1, 2), writes=2),
-    "database": DiskFormat(reads=(1, 2, 3, 4, 5, 6, 7), writes=7),
+    "database": DiskFormat(reads=(1, 2, 3, 4, 5, 6, 7, 8), writes=8),
 }
 
 

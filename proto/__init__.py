@@ -47,11 +47,16 @@ DATABASES_LEVEL = 12
 LARGE_CHUNKS_LEVEL = 12
 #: From this feature level on, merged packs collect garbage only if the pack with the latest tid does.
 PACK_MERGE_LEVEL = 12
+#: From this feature level on, the keep-garbage mark is replicated state of a database.
+KEEP_GARBAGE_LEVEL = 13
 #: The feature level that adds quotas, and the owners of subscriptions.
 QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000
+
+#: The attribute of the root object that also holds the keep-garbage mark, for older clients and for exports.
+KEEP_GARBAGE_ATTRIBUTE = b"_raftstorage_is_referred_to"
 
 #: The maximum size of a transaction's user, description and extension, each. A Data.fs cannot store more.
 MAX_METADATA_BYTES = 65_535

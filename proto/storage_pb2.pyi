@@ -74,7 +74,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "tier", "check_blob_store")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "tier", "check_blob_store")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -100,6 +100,7 @@ class Request(_message.Message):
     LIST_SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     STAND_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
+    KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     CHECK_BLOB_STORE_FIELD_NUMBER: _ClassVar[int]
     id: int
@@ -127,9 +128,10 @@ class Request(_message.Message):
     list_subscriptions: ListSubscriptions
     stand: Stand
     leave: Leave
+    keep_garbage: KeepGarbage
     tier: Tier
     check_blob_store: CheckBlobStore
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
     __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "tier")
@@ -641,26 +643,36 @@ class Size(_message.Message):
     def __init__(self) -> None: ...
 
 class SizeReply(_message.Message):
-    __slots__ = ("bytes", "objects", "packed")
+    __slots__ = ("bytes", "objects", "packed", "keeps_garbage")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     objects: int
     packed: bytes
-    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ...) -> None: ...
+    keeps_garbage: bool
+    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ...) -> None: ...
 
 class Pack(_message.Message):
-    __slots__ = ("pack_id", "tid", "collect", "clock")
+    __slots__ = ("pack_id", "tid", "collect", "clock", "unless_marked", "is_gap")
     PACK_ID_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COLLECT_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_MARKED_FIELD_NUMBER: _ClassVar[int]
+    IS_GAP_FIELD_NUMBER: _ClassVar[int]
     pack_id: bytes
     tid: bytes
     collect: bool
     clock: bytes
-    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., clock: _Optional[bytes] = ...) -> None: ...
+    unless_marked: bool
+    is_gap: bool
+    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., clock: _Optional[bytes] = ..., unless_marked: _Optional[bool] = ..., is_gap: _Optional[bool] = ...) -> None: ...
+
+class KeepGarbage(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class PackProgress(_message.Message):
     __slots__ = ()
@@ -1241,7 +1253,7 @@ class OidRange(_message.Message):
     def __init__(self, first: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "tier", "joint", "catalog", "database")
+    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "keep_garbage", "tier", "joint", "catalog", "database")
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ALLOCATE_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
@@ -1253,6 +1265,7 @@ class Command(_message.Message):
     BLOB_FILE_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBE_FIELD_NUMBER: _ClassVar[int]
     STAND_FIELD_NUMBER: _ClassVar[int]
+    KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
     CATALOG_FIELD_NUMBER: _ClassVar[int]
@@ -1268,11 +1281,12 @@ class Command(_message.Message):
     blob_file: BlobFileCommand
     subscribe: SubscribeCommand
     stand: StandCommand
+    keep_garbage: KeepGarbage
     tier: TierCommand
     joint: JointCommand
     catalog: CatalogCommand
     database: int
-    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
+    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota")
@@ -1321,16 +1335,18 @@ class CatalogCommand(_message.Message):
     def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ...) -> None: ...
 
 class PackCommand(_message.Message):
-    __slots__ = ("pack_id", "tid", "collect", "since")
+    __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked")
     PACK_ID_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COLLECT_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
+    UNLESS_MARKED_FIELD_NUMBER: _ClassVar[int]
     pack_id: bytes
     tid: bytes
     collect: bool
     since: int
-    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ...) -> None: ...
+    unless_marked: bool
+    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ..., unless_marked: _Optional[bool] = ...) -> None: ...
 
 class SubscribeCommand(_message.Message):
     __slots__ = ("subscribe", "stamp", "owner")

@@ -234,6 +234,8 @@ class Engine:
                 return self.sites.apply_local_pack(index, command.pack, changes)
             case "collect":
                 return self.packs.apply_collect(index, command.collect, changes)
+            case "keep_garbage":
+                return self.packs.apply_keep_garbage(index, changes)
             case "marks":
                 return self.gc_marks.apply_marks(index, command.marks, changes)
             case "blob":

@@ -24,6 +24,7 @@ from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import (
+    EPOCHS_FORMAT,
     RecordHeader,
     chunk_keys,
     is_plain,
@@ -37,19 +38,21 @@ from raftstorage.node.engine.schema import (
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.engine.types import Z64, ApplyResult, EngineError, Pack
+from raftstorage.proto import KEEP_GARBAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: Maximum number of oids in a CollectCommand.
 MAX_COLLECTED_OIDS = 1000
 
 PACK_KEY = b"pack"
+KEEP_GARBAGE_KEY = b"keep-garbage"
 _REMOVAL_KEY = b"removal"
 _REMOVED_COUNT_KEY = b"gone"
 _RECLAIMED_KEY = b"reclaimed"
 
 _PACK = struct.Struct(">16s8sBQQ")
 _REMOVAL = struct.Struct(">BQQQQQQ")
-_COLLECT, _COLLECTED = 1, 2
+_COLLECT, _COLLECTED, _UNLESS_MARKED = 1, 2, 4
 
 #: Stands in for the header of a plain record (see `is_plain`), so that most headers need not be decoded.
 _PLAIN = RecordHeader()
@@ -111,6 +114,8 @@ class Packs:
         self._gc_marks = gc_marks
         self._subscriptions = subscriptions
         self.removal = RemovalProgress()
+        #: The keep-garbage mark: other databases may refer to objects that are unreachable in this database.
+        self.keeps_garbage = False
         self._reclaimed_pack_id = b""  # Id of the latest pack whose disk space has been reclaimed.
 
     # ---- replicated state ----------------------------------------------------------------------------
@@ -121,7 +126,16 @@ class Packs:
         sealed = self._state.store.get("packing", PACK_KEY)
         if sealed is not None:
             pack_id, tid, flags, objects, size = _PACK.unpack(unseal("packing", PACK_KEY, sealed))
-            self._state.pack = Pack(pack_id, tid, bool(flags & _COLLECT), bool(flags & _COLLECTED), objects, size)
+            self._state.pack = Pack(
+                pack_id,
+                tid,
+                bool(flags & _COLLECT),
+                bool(flags & _COLLECTED),
+                objects,
+                size,
+                bool(flags & _UNLESS_MARKED),
+            )
+        self.keeps_garbage = self._state.store.get("packing", KEEP_GARBAGE_KEY) is not None
         sealed = self._state.store.get("packing", _REMOVAL_KEY)
         if sealed is not None:
             value = unseal("packing", _REMOVAL_KEY, sealed)
@@ -141,12 +155,16 @@ class Packs:
     def apply_pack(self, index: int, command: pb.PackCommand, changes: list[Change]) -> ApplyResult:
         if len(command.pack_id) != 16 or len(command.tid) != 8:
             return ApplyResult(index, rejection="the pack has an invalid id or tid")
+        if command.unless_marked and self.keeps_garbage:
+            command.collect = command.unless_marked = False
         requested_tid, before = min(command.tid, self._state.last_tid), self._state.pack
         tid = self._subscriptions.pack_limit(requested_tid, command.since)
         advances = tid > before.tid and tid != Z64
         adds_gc = tid == before.tid and command.collect and not before.collect
         if advances or adds_gc:
-            self._store_pack(Pack(command.pack_id, tid, command.collect), changes)
+            self._store_pack(
+                Pack(command.pack_id, tid, command.collect, unless_marked=command.unless_marked), changes
+            )
             self.removal = self.removal.restart()
             changes.append(("packing", _REMOVAL_KEY, self.removal.sealed()))
             self._subscriptions.record_missed_pack(tid, changes)
@@ -184,6 +202,20 @@ class Packs:
         if removed or command.last:
             event = pb.PackEvent(tid=pack.tid, collect=True, oids=removed, last=command.last)
             self._subscriptions.record_event(event, changes)
+        return ApplyResult(index, pack=self._state.pack)
+
+    def apply_keep_garbage(self, index: int, changes: list[Change]) -> ApplyResult:
+        """Set the keep-garbage mark, and stop a running collection unless it was requested explicitly."""
+        if not self._state.supports_level(KEEP_GARBAGE_LEVEL):
+            return ApplyResult(index, rejection="unknown command type: this version does not support it")
+        self.keeps_garbage = True
+        self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
+        changes.append(("packing", KEEP_GARBAGE_KEY, seal(b"")))
+        pack = self._state.pack
+        if pack.collect and pack.unless_marked and not pack.is_collected:
+            self.apply_collect(index, pb.CollectCommand(pack_id=pack.pack_id, last=True), changes)
+            # Clients then report that garbage was kept, and an explicit collection at the same tid is possible.
+            self._store_pack(replace(self._state.pack, collect=False), changes)
         return ApplyResult(index, pack=self._state.pack)
 
     def _latest_records(self, oids: Sequence[bytes]) -> Iterator[tuple[bytes, bytes] | None]:
@@ -399,5 +431,5 @@ class Packs:
 
 
 def _seal_pack(pack: Pack) -> bytes:
-    flags = _COLLECT * pack.collect | _COLLECTED * pack.is_collected
+    flags = _COLLECT * pack.collect | _COLLECTED * pack.is_collected | _UNLESS_MARKED * pack.unless_marked
     return seal(_PACK.pack(pack.pack_id, pack.tid, flags, pack.garbage_objects, pack.garbage_bytes))

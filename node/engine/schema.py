@@ -21,6 +21,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
                   "standing"           -> the site role; see `sites.py`
                   "dropped" + index    -> tid and page count of the orphaned fragments that began at index
     packing       "pack"               -> replicated state of the latest pack; see `pack.py`
+                  "keep-garbage"       -> empty; present if the database has the keep-garbage mark
                   "removal"            -> this node's progress in removing packed data
                   "gone" + tid         -> number of records removed from this transaction
                   "reclaimed"          -> id of the last pack whose disk space this node has reclaimed
@@ -61,8 +62,10 @@ from raftstorage.proto import storage_pb2 as pb
 COPIED_CHUNKS_FORMAT, LINKED_CHUNKS_FORMAT, BLOB_FILES_FORMAT, DATABASES_FORMAT = 3, 4, 5, 6
 #: The format from the first offloaded blob on.
 OFFLOADED_FORMAT = 7
+#: The format from the first state of feature level 13 on, such as an epoch history or a keep-garbage mark.
+EPOCHS_FORMAT = 8
 #: The latest format.
-FORMAT = OFFLOADED_FORMAT
+FORMAT = EPOCHS_FORMAT
 #: Record data larger than this is stored separately, in chunks of CHUNK_BYTES. Lookups of serials, sizes and
 #: histories then read only small values.
 MAX_INLINE_BYTES = 16 << 10

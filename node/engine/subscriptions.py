@@ -173,6 +173,13 @@ class Subscriptions:
                     # Collecting at the later tid on behalf of the earlier pack would delete objects that neither
                     # pack would delete alone.
                     remaining.collect = command.collect if requested_tid > waiting.tid else waiting.collect
+            collecting = [
+                each
+                for each, tid in ((command, requested_tid), (waiting, waiting and waiting.tid))
+                if each is not None and each.collect and tid == remaining.tid
+            ]
+            # An explicit request to collect overrides the keep-garbage mark, but only at its own tid.
+            remaining.unless_marked = bool(collecting) and all(each.unless_marked for each in collecting)
             self.waiting_pack = remaining
             changes.append(("packing", _WAITING_KEY, seal(remaining.SerializeToString(deterministic=True))))
         elif waiting is not None and waiting.tid <= packed:

@@ -78,6 +78,7 @@ class Pack:
         is_collected: Whether garbage collection has found all garbage.
         garbage_objects: The number of garbage objects found so far.
         garbage_bytes: The total size of those objects.
+        unless_marked: Whether setting the keep-garbage mark stops the garbage collection.
     """
 
     pack_id: bytes = b""
@@ -86,6 +87,7 @@ class Pack:
     is_collected: bool = False
     garbage_objects: int = 0
     garbage_bytes: int = 0
+    unless_marked: bool = False
 
 
 class MarkProgress(NamedTuple):

@@ -19,7 +19,7 @@ from raftstorage.node.engine.catalog import scan_catalog_items
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import scan_mark_items
 from raftstorage.node.engine.kv import KeySpace
-from raftstorage.node.engine.pack import PACK_KEY
+from raftstorage.node.engine.pack import KEEP_GARBAGE_KEY, PACK_KEY
 from raftstorage.node.engine.reader import MAX_ID, Reader
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
@@ -97,6 +97,8 @@ class StateDigest:
             yield family, key, self._state.store.get(family, key) or b""
         if (sealed := self._state.store.get("meta", SITE_ROLE_KEY)) is not None:
             yield "meta", SITE_ROLE_KEY, sealed
+        if (sealed := self._state.store.get("packing", KEEP_GARBAGE_KEY)) is not None:
+            yield "packing", KEEP_GARBAGE_KEY, sealed
         for key, value in itertools.chain(
             scan_mark_items(self._state.store), scan_subscription_items(self._state.store)
         ):

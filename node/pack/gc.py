@@ -23,6 +23,7 @@ from raftstorage.node.engine.gc_marks import MAX_PAGES_PER_COMMAND, PAGE_BYTES
 from raftstorage.node.engine.types import Z64, MarkedPage
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.state import ReplicatedLog
+from raftstorage.proto import KEEP_GARBAGE_ATTRIBUTE
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import scan, unwrap_in_steps
 
@@ -203,6 +204,10 @@ class UnreadableReferences(Exception):
     """The references of a record cannot be read, so no object can safely be treated as garbage."""
 
 
+class _RootIsMarked(Exception):
+    """A revision of the root has the keep-garbage mark. Older clients set the mark only there."""
+
+
 class GarbageCollector:
     """Finds the garbage of the engine's latest pack. It runs on the leader.
 
@@ -284,6 +289,9 @@ class GarbageCollector:
             yield from self._mark_reachable()
             self._is_sweeping = True
             yield from self._sweep()
+        except _RootIsMarked:
+            while not self._propose(pb.Command(keep_garbage=pb.KeepGarbage())):  # This ends the collection.
+                yield False
         except UnreadableReferences as error:
             self.problem = f"garbage was not collected: {error}"
             while not self._propose_garbage([], last=True):
@@ -383,7 +391,7 @@ class GarbageCollector:
     def _mark_references(self, oid: bytes, data: bytes | Iterator[bytes]) -> Iterator[bool]:
         """Mark the objects that a record refers to."""
         if isinstance(data, bytes):
-            plain = fast_references(data) if len(data) <= MAX_FAST_SCAN_BYTES else None
+            plain = fast_references(data) if len(data) <= MAX_FAST_SCAN_BYTES and oid != Z64 else None
             if plain is not None:
                 for reference in plain:
                     self._marks.add(reference)
@@ -403,6 +411,8 @@ class GarbageCollector:
         try:
             for _ in unwrap_in_steps(b"".join(parts), inside):
                 yield True
+            if oid == Z64 and self.pack.unless_marked and KEEP_GARBAGE_ATTRIBUTE in inside[0]:
+                raise _RootIsMarked
             for _ in scan(inside[0], found):
                 yield True
         except ValueError as error:

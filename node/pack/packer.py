@@ -18,7 +18,7 @@ from raftstorage.node.pack.gc import SAVE_INTERVAL_OBJECTS, GarbageCollector
 from raftstorage.node.raft.types import Entry, NotLeader
 from raftstorage.node.replica.state import ReplicatedLog
 from raftstorage.node.transactions.errors import busy, failure_event, leadership_lost, not_leader
-from raftstorage.proto import SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import KEEP_GARBAGE_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
@@ -129,6 +129,9 @@ class Packer:
         """Handle a pack request. This node must be a ready leader. `wall_clock` is the Unix time in seconds."""
         pack = self._engine.pack
         in_flight = next(iter(self._pending.values()), None)
+        if request.unless_marked and self._engine.packs.keeps_garbage:
+            request.collect = False
+        is_busy = (pack.collect and not pack.is_collected) if request.is_gap else self.is_busy
         if reason := self._engine.sites.write_rejection(pb.Transaction()):
             reply(failure_event(pb.READ_ONLY, reason))
         elif _is_same_pack(request.pack_id, pack.pack_id):
@@ -142,7 +145,7 @@ class Packer:
         elif request.clock > timestamp_tid(wall_clock + MAX_CLOCK_SKEW_SECONDS):
             ahead = "the client's clock is ahead of the leader's by more than an hour"
             reply(failure_event(pb.INVALID, f"{ahead}: the pack would remove more history than intended"))
-        elif in_flight is not None or self.is_busy:
+        elif in_flight is not None or is_busy:
             running = (
                 pb.PackState(tid=in_flight.pack.tid, phase="marking") if in_flight is not None else self.state()
             )
@@ -157,8 +160,9 @@ class Packer:
             self._propose_pack(request, reply)
 
     def _propose_pack(self, request: pb.Pack, *replies: Reply) -> None:
-        since = self._wait_policy.active_since
+        since = 0 if request.is_gap else self._wait_policy.active_since
         command = pb.PackCommand(pack_id=request.pack_id, tid=request.tid, collect=request.collect, since=since)
+        command.unless_marked = request.unless_marked and self._engine.state.supports_level(KEEP_GARBAGE_LEVEL)
         try:
             index = self._log.propose(pb.Command(pack=command).SerializeToString())
         except NotLeader:
@@ -178,7 +182,12 @@ class Packer:
             return
         if waiting is not None and self._is_leader and not self._pending and not self.state().awaited:
             self._propose_pack(
-                pb.Pack(pack_id=_continuation_id(waiting.pack_id), tid=waiting.tid, collect=waiting.collect)
+                pb.Pack(
+                    pack_id=_continuation_id(waiting.pack_id),
+                    tid=waiting.tid,
+                    collect=waiting.collect,
+                    unless_marked=waiting.unless_marked,
+                )
             )
 
     def _is_superseded(self, request: pb.Pack) -> bool:

@@ -112,7 +112,11 @@ def _large_data(
 
 def database_size(engine: Engine, request: pb.Size) -> pb.Event:
     size, objects = engine.approximate_size()
-    return pb.Event(size=pb.SizeReply(bytes=size, objects=objects, packed=engine.packed_tid))
+    return pb.Event(
+        size=pb.SizeReply(
+            bytes=size, objects=objects, packed=engine.packed_tid, keeps_garbage=engine.packs.keeps_garbage
+        )
+    )
 
 
 def history(engine: Engine, request: pb.History) -> Steps:

@@ -1,4 +1,4 @@
-"""Handlers for subscription and site role requests, which change replicated state through the log.
+"""Handlers for subscription, site role and keep-garbage requests, which change replicated state through the log.
 
 A subscriber is a backup or a secondary site that reports how far it has read this cluster's transactions. The site
 role says whether this cluster is itself a primary or a secondary site.
@@ -18,7 +18,13 @@ from raftstorage.node.service.admission import AdmissionControl
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.validation import invalid, unsupported
 from raftstorage.node.transactions.errors import leadership_lost
-from raftstorage.proto import BACKUP_STATUS_LEVEL, MAX_SITE_ERROR_CHARS, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import (
+    BACKUP_STATUS_LEVEL,
+    KEEP_GARBAGE_LEVEL,
+    MAX_SITE_ERROR_CHARS,
+    SITES_LEVEL,
+    SUBSCRIPTIONS_LEVEL,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.tids import tid_to_seconds
@@ -71,7 +77,7 @@ def last_caught_up_at(engine: Engine) -> float:
 
 
 class SubscriptionHandlers:
-    """Handles Subscribe, ListSubscriptions and Stand requests. Use it from the event loop.
+    """Handles Subscribe, ListSubscriptions, Stand and KeepGarbage requests. Use it from the event loop.
 
     `clock` returns seconds since the epoch.
     """
@@ -117,6 +123,15 @@ class SubscriptionHandlers:
             command = pb.StandCommand(stand=request, stamp=self._stamp())
             self._propose(pb.Command(stand=command), responder, self._site_role_event)
 
+    def keep_garbage(self, request: pb.KeepGarbage, responder: Responder) -> None:
+        """Set the keep-garbage mark. Call this only on a ready leader."""
+        if self._level() < KEEP_GARBAGE_LEVEL:
+            responder.reject(unsupported("the keep-garbage mark"))
+        elif self._driver.engine.packs.keeps_garbage:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(keep_garbage=pb.KeepGarbage()), responder, self._pack_event)
+
     def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
         """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""
         responder(self._subscriptions_event())
@@ -129,6 +144,9 @@ class SubscriptionHandlers:
         found = engine.subscriptions.by_name.values()
         reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
         return pb.Event(subscriptions=reply)
+
+    def _pack_event(self) -> pb.Event:
+        return pb.Event(pack=self._driver.engine.packs.pack_state())
 
     def _site_role_event(self) -> pb.Event:
         return pb.Event(standing=self._driver.engine.site_role)

@@ -138,6 +138,7 @@ def test_no_request_shows_or_changes_another_database(
         "tier": {},
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
+        "keep_garbage": {},
         "pack_progress": {},
         "subscribe": {"name": f"{RIVAL} backup", "ends": True},
         "finish": theirs,

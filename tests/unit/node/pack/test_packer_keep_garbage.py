@@ -1,0 +1,101 @@
+"""Tests of the keep-garbage mark as replicated state, and of packs that record a gap in the history."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from raftstorage.node.engine.schema import FORMAT
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.unit.node.pack import fake_node
+from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
+
+
+def with_garbage(level: int = KEEP_GARBAGE_LEVEL) -> Node:
+    node = leading()
+    members = replace(Membership.initial({1: "a:1"}), level=level).encode()
+    node.engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, members))
+    node.write({0: [], 1: []})
+    return node
+
+
+def pack(node: Node, pack_id: bytes = ONE, **fields: bool) -> None:
+    node.packer.pack(pb.Pack(pack_id=pack_id, tid=node.engine.last_tid, **fields), node.now, node.replies.append)
+    node.apply()
+
+
+def mark(node: Node) -> None:
+    node.propose(pb.Command(keep_garbage=pb.KeepGarbage()).SerializeToString())
+
+
+@pytest.mark.parametrize("when", ["applied before", "proposed before", "running", "deferred"])
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_only_an_explicit_request_collects_despite_the_mark(when, is_explicit):
+    node = with_garbage()
+    if when == "deferred":
+        node.subscribe("backup", bytes(8))
+    if "before" in when:
+        mark(node)
+    if when == "applied before":
+        node.apply()
+    pack(node, collect=True, unless_marked=not is_explicit)
+    node.engine.reload()
+    if "before" not in when:
+        mark(node)
+    if when == "deferred":
+        node.subscribe("backup", node.engine.last_tid)
+        node.packer.resume_deferred_pack()
+    node.finish()
+    assert node.objects() == ({0} if is_explicit else {0, 1})
+    assert (node.packer.state().phase, node.packer.state().collect) == ("done", is_explicit)
+    pack(node, TWO, collect=True)
+    node.finish()
+    node.engine.reload()
+    assert node.objects() == {0} and node.engine.packs.keeps_garbage
+    assert node.engine.state.shared.format == FORMAT
+
+
+def test_the_leader_honours_a_mark_that_an_older_client_puts_into_the_root(monkeypatch):
+    node = with_garbage()
+    pack(node, collect=True, unless_marked=True)
+    marked = fake_node.record(size=len(KEEP_GARBAGE_ATTRIBUTE))
+    marked = marked.replace(b"x" * len(KEEP_GARBAGE_ATTRIBUTE), KEEP_GARBAGE_ATTRIBUTE)
+    monkeypatch.setattr(fake_node, "record", lambda: marked)
+    node.write({0: []}, apply=False)
+    node.finish()
+    assert node.objects() == {0, 1} and node.engine.packs.keeps_garbage
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_a_deferred_explicit_request_overrides_the_mark_only_at_its_own_tid(is_later):
+    node = with_garbage()
+    node.subscribe("backup", bytes(8))
+    pack(node, collect=True)
+    if is_later:
+        node.write({0: []})
+    pack(node, TWO, collect=True, unless_marked=True)
+    assert node.engine.subscriptions.waiting_pack.unless_marked == is_later
+
+
+def test_nothing_new_is_stored_while_a_member_is_older():
+    digests = set()
+    for unless_marked in (False, True):
+        node = with_garbage(KEEP_GARBAGE_LEVEL - 1)
+        mark(node)
+        pack(node, collect=True, unless_marked=unless_marked)
+        assert not node.engine.packs.keeps_garbage
+        digests.add(node.engine.digest())
+    assert len(digests) == 1
+
+
+def test_a_gap_waits_neither_for_subscribers_nor_for_an_earlier_removal():
+    node = with_garbage()
+    node.subscribe("backup", bytes(8))
+    for pack_id in (ONE, TWO):
+        last = node.write({0: []})
+        pack(node, pack_id, is_gap=True)
+        assert node.engine.packed_tid == last
