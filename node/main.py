@@ -147,6 +147,7 @@ def build_options(flags: NodeFlags) -> NodeOptions:
         flags.pack_wait_seconds,
         advertise_ip=flags.advertise_ip,
         blob_store=flags.blob_store,
+        max_reservation_ms=flags.max_reservation_ms,
     )
 
 

@@ -221,6 +221,7 @@ class Node:
             max_transaction_bytes=options.max_transaction_bytes,
             max_blob_bytes=options.max_blob_bytes,
             lease_ms=options.lease_ms,
+            max_reservation_ms=options.max_reservation_ms,
             blob_store=absolute_location(options.blob_store),
         )
         disk = self.disk = DiskWatcher(

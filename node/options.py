@@ -48,6 +48,7 @@ class NodeOptions:
         max_record_bytes: Maximum size of one object record.
         max_transaction_bytes: Maximum size of one transaction.
         lease_ms: How long a transaction may lock its objects between vote and finish.
+        max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
         log_format: "json" or "text".
         log_level: "debug", "info", "warning" or "error".
         join: Addresses (host:port) of members of a running cluster that an empty node should join.
@@ -121,6 +122,7 @@ class NodeOptions:
     pack_wait_seconds: int = 7 * 86_400
     advertise_ip: str = ""
     blob_store: str = ""
+    max_reservation_ms: int = 10_000
 
     def __post_init__(self) -> None:
         _require_range("--id", self.node_id, 0, INTEGER_LIMIT - 1)
@@ -184,6 +186,7 @@ class NodeOptions:
         _require_range("--max-transaction-bytes", self.max_transaction_bytes, 1, TRANSACTION_BYTES_CEILING)
         _require_range("--max-blob-bytes", self.max_blob_bytes, 0, (1 << 63) - 1)
         _require_range("--lease-ms", self.lease_ms, 1, 86_400_000)
+        _require_range("--max-reservation-ms", self.max_reservation_ms, 0, 600_000)
         _require_range("--log-keep-bytes", self.log_keep_bytes, 0, 1 << 62)
         _require_range("--log-keep-seconds", self.log_keep_seconds, 1, 1 << 40)
         _require_range("--pack-wait-seconds", self.pack_wait_seconds, 0, 1 << 40)

@@ -73,3 +73,8 @@ MAX_BACKUP_SITE_LAG_SECONDS = 120.0
 
 #: A node's default size limits, far above what applications normally write.
 MAX_RECORD_BYTES_DEFAULT, MAX_TRANSACTION_BYTES_DEFAULT = 128 << 20, 4 << 30
+
+#: Maximum number of objects in one reservation.
+MAX_RESERVED_OIDS = 5000
+#: The ticket of a vote without a reservation, which yields to every reservation.
+LAST_TICKET = 1 << 63

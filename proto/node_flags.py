@@ -97,6 +97,13 @@ class NodeFlags:
         int,
         typer.Option(help="How long a transaction may lock its objects between vote and finish, in milliseconds."),
     ] = 30_000
+    max_reservation_ms: Annotated[
+        int,
+        typer.Option(
+            help="The longest time for which the retry of a conflicting transaction may reserve its objects, in "
+            "milliseconds. 0 disables reservations."
+        ),
+    ] = 10_000
     log_keep_mib: Annotated[
         int, typer.Option(help="MiB of log to retain so that members can catch up after a long downtime.")
     ] = 256

@@ -34,6 +34,7 @@ class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     UNDO_REFUSED: _ClassVar[Reason]
     UNSUPPORTED: _ClassVar[Reason]
     NO_SUCH_DATABASE: _ClassVar[Reason]
+    RESERVED: _ClassVar[Reason]
 REASON_UNSPECIFIED: Reason
 PROTOCOL_MISMATCH: Reason
 WRONG_CLUSTER: Reason
@@ -58,6 +59,7 @@ NO_UPLOAD: Reason
 UNDO_REFUSED: Reason
 UNSUPPORTED: Reason
 NO_SUCH_DATABASE: Reason
+RESERVED: Reason
 NEEDS_FIELD_NUMBER: _ClassVar[int]
 needs: _descriptor.FieldDescriptor
 
@@ -74,7 +76,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "tier", "check_blob_store")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "tier", "reserve", "release", "check_blob_store")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +104,8 @@ class Request(_message.Message):
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
+    RESERVE_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     CHECK_BLOB_STORE_FIELD_NUMBER: _ClassVar[int]
     id: int
     hello: Hello
@@ -130,11 +134,13 @@ class Request(_message.Message):
     leave: Leave
     keep_garbage: KeepGarbage
     tier: Tier
+    reserve: Reserve
+    release: Release
     check_blob_store: CheckBlobStore
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
-    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "tier")
+    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "tier")
     ID_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -158,6 +164,7 @@ class Event(_message.Message):
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
     STANDING_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
+    RESERVED_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     id: int
     failure: Failure
@@ -182,8 +189,9 @@ class Event(_message.Message):
     subscriptions: Subscriptions
     standing: Standing
     left: Left
+    reserved: Reserved
     tier: TierReply
-    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "takes_gathered", "catches_up", "database", "allows_fallback", "process_token", "name", "host", "process", "program")
@@ -228,7 +236,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., takes_gathered: _Optional[bool] = ..., catches_up: _Optional[bool] = ..., database: _Optional[str] = ..., allows_fallback: _Optional[bool] = ..., process_token: _Optional[int] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -251,6 +259,7 @@ class Welcome(_message.Message):
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     HOST_ID_FIELD_NUMBER: _ClassVar[int]
     MAX_CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RESERVES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -273,7 +282,8 @@ class Welcome(_message.Message):
     database: str
     host_id: str
     max_chunk_bytes: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ...) -> None: ...
+    reserves: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing")
@@ -1159,16 +1169,18 @@ class Part(_message.Message):
     def __init__(self, transaction_id: _Optional[bytes] = ..., number: _Optional[int] = ..., transaction: _Optional[bytes] = ...) -> None: ...
 
 class Vote(_message.Message):
-    __slots__ = ("transaction_id", "transaction", "parts", "trace")
+    __slots__ = ("transaction_id", "transaction", "parts", "trace", "ticket")
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
     transaction_id: bytes
     transaction: bytes
     parts: int
     trace: str
-    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ...) -> None: ...
+    ticket: int
+    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., ticket: _Optional[int] = ...) -> None: ...
 
 class VoteReply(_message.Message):
     __slots__ = ("conflicts",)
@@ -1209,11 +1221,12 @@ class Aborted(_message.Message):
     def __init__(self) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("transaction_id", "transaction", "parts", "trace", "known", "defers", "joint")
+    __slots__ = ("transaction_id", "transaction", "parts", "trace", "ticket", "known", "defers", "joint")
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     DEFERS_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -1221,10 +1234,11 @@ class Commit(_message.Message):
     transaction: bytes
     parts: int
     trace: str
+    ticket: int
     known: bytes
     defers: bool
     joint: Joint
-    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., known: _Optional[bytes] = ..., defers: _Optional[bool] = ..., joint: _Optional[_Union[Joint, _Mapping]] = ...) -> None: ...
+    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., ticket: _Optional[int] = ..., known: _Optional[bytes] = ..., defers: _Optional[bool] = ..., joint: _Optional[_Union[Joint, _Mapping]] = ...) -> None: ...
 
 class Committed(_message.Message):
     __slots__ = ("tid", "previous", "wanted", "invalidations")
@@ -1237,6 +1251,40 @@ class Committed(_message.Message):
     wanted: bool
     invalidations: bytes
     def __init__(self, tid: _Optional[bytes] = ..., previous: _Optional[bytes] = ..., wanted: _Optional[bool] = ..., invalidations: _Optional[bytes] = ...) -> None: ...
+
+class Reserve(_message.Message):
+    __slots__ = ("id", "written", "checked", "ticket", "hold_ms", "wait_ms", "queue_only", "for_vote")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    CHECKED_FIELD_NUMBER: _ClassVar[int]
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_ONLY_FIELD_NUMBER: _ClassVar[int]
+    FOR_VOTE_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    written: _containers.RepeatedScalarFieldContainer[bytes]
+    checked: _containers.RepeatedScalarFieldContainer[bytes]
+    ticket: int
+    hold_ms: int
+    wait_ms: int
+    queue_only: bool
+    for_vote: bool
+    def __init__(self, id: _Optional[bytes] = ..., written: _Optional[_Iterable[bytes]] = ..., checked: _Optional[_Iterable[bytes]] = ..., ticket: _Optional[int] = ..., hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., queue_only: _Optional[bool] = ..., for_vote: _Optional[bool] = ...) -> None: ...
+
+class Reserved(_message.Message):
+    __slots__ = ("ticket", "last_tid")
+    TICKET_FIELD_NUMBER: _ClassVar[int]
+    LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    ticket: int
+    last_tid: bytes
+    def __init__(self, ticket: _Optional[int] = ..., last_tid: _Optional[bytes] = ...) -> None: ...
+
+class Release(_message.Message):
+    __slots__ = ("id",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    def __init__(self, id: _Optional[bytes] = ...) -> None: ...
 
 class AllocateOids(_message.Message):
     __slots__ = ("count",)

@@ -501,7 +501,9 @@ class LocalService(StorageService):
         packs = (
             self.pack_state().phase not in ("", "done") or self._driver.databases.reclaimer.has_reclaimable_space
         )
-        return bool(waits or packs or self._coordinator.has_deferred_work)
+        return bool(
+            waits or packs or self._coordinator.has_deferred_work or self._coordinator.reservations.entries
+        )
 
     def _wake(self) -> None:
         if not self._stopping:

@@ -146,6 +146,7 @@ class NodeMetrics:
         loads: Counter by `result`: "ok", "missing" (no such object or revision), "lagging" or "error".
         votes: Counter by `result`: "reserved", "conflict" or "refused".
         conflicts: Counter by `kind`: "write" or "read".
+        reservations: Counter by `event`: "granted", "expired", "timed_out" or "refused".
         blob_bytes: Counter by `direction`: "received" (uploaded chunks) or "sent".
         commits: Counter by `result`: "committed", "repeated", "conflict", "refused" or "lost".
         call_seconds: Histogram by `call`, the field name in storage.proto's Request.
@@ -171,6 +172,18 @@ class NodeMetrics:
         )
         self.conflicts = register_counter(
             name + "conflicts", "Conflicting objects reported to clients, by kind of conflict", registry, "kind"
+        )
+        self.reservations = register_counter(
+            name + "reservations",
+            "Reservations that were granted, expired, timed out in the queue or were refused",
+            registry,
+            "event",
+        )
+        self.reservation_wait_seconds = FastHistogram(
+            name + "reservation_wait_seconds",
+            "Time that retries and votes waited for earlier reservations",
+            (*_FAST_BUCKETS, 10.0, 30.0),
+            registry,
         )
         self.commits = register_counter(name + "commits", "Commit requests handled, by result", registry, "result")
         self.expired = register_counter(

@@ -94,6 +94,7 @@ def welcome_message(
         max_record_bytes=limits.max_record_bytes,
         max_transaction_bytes=limits.max_transaction_bytes,
         lease_ms=limits.lease_ms,
+        reserves=limits.max_reservation_ms > 0,
         zone=share.zone,
         read_weight=share.weight,
     )

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 from raftstorage.node.pack.scheduler import PackScheduler
 from raftstorage.node.service import read_handlers as find
-from raftstorage.node.service import validation
+from raftstorage.node.service import reservations, validation
 from raftstorage.node.service.reads import Find, ReadBarriers, ReadScheduler
 from raftstorage.node.service.responses import (
     Handler,
@@ -26,6 +27,7 @@ from raftstorage.node.service.subscriptions import SubscriptionHandlers
 from raftstorage.node.service.tier import TierHandlers, check_blob_store, check_tier
 from raftstorage.node.service.writes import WriteHandlers
 from raftstorage.node.transactions.errors import not_leader
+from raftstorage.node.transactions.reservations import ReservationQueue
 from raftstorage.proto import auth
 from raftstorage.proto import storage_pb2 as pb
 
@@ -41,6 +43,7 @@ class Components(NamedTuple):
     packs: PackScheduler
     subscriptions: SubscriptionHandlers
     tier: TierHandlers
+    reservations: ReservationQueue
 
 
 def _reads(find: Find) -> Callable[[Components], Handler]:
@@ -75,7 +78,7 @@ def _leave(request: pb.Leave, responder: Responder) -> None:
 
 
 def _aborted() -> pb.Event:
-    """Return a follower's response to Abort. Only the leader holds votes, so there is nothing to abort."""
+    """Return a follower's response to Abort and Release. Only the leader holds votes and reservations."""
     return pb.Event(aborted=pb.Aborted())
 
 
@@ -126,6 +129,10 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
         commits=True, writes=True, allows_direct=True, record_metrics=count_commit,
     ),
     "abort": RequestType(lambda node: node.writes.abort, validation.check_transaction_id, _aborted),
+    "reserve": RequestType(
+        lambda node: partial(reservations.reserve, node.reservations), reservations.check_reserve, not_leader
+    ),
+    "release": RequestType(lambda node: partial(reservations.release, node.reservations), no_leader=_aborted),
 }  # fmt: skip
 UNKNOWN: RequestType[Components] = RequestType(
     None, validation.always_invalid("this node does not support the request type")

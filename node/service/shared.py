@@ -20,6 +20,7 @@ from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.service.writes import MAX_DEFERRED_BYTES
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
+from raftstorage.node.transactions.reservations import MAX_RESERVATIONS
 
 TICK_SECONDS = 0.05
 
@@ -157,6 +158,7 @@ class SharedResources:
             Amount(MAX_WAITING, 0),
             lambda: Amount(sum(each.oid_waiters for each in list(self.services.values())), 0),
         )
+        metrics.watch_queue("reservations", MAX_RESERVATIONS, budgets.reservations.amount)
         metrics.watch_queue("parked_reads", MAX_PARKED, budgets.parked_reads.amount)
         metrics.watch_queue("barriers", ReadBarriers.bound, budgets.read_barriers.amount)
         metrics.watch_queue("unready", Amount(limits.waiting_votes, MAX_DEFERRED_BYTES), budgets.deferred.amount)

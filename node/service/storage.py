@@ -61,6 +61,7 @@ from raftstorage.node.service.writes import MAX_DEFERRED_BYTES, DeferredRequests
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.node.transactions.pending import PendingTransaction
+from raftstorage.node.transactions.reservations import ReservationPolicy
 from raftstorage.node.versions import VERSIONS, Versions, negotiate_version
 from raftstorage.proto import INTERLEAVED_LEVEL, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
@@ -187,6 +188,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             budgets=budgets,
             database=driver.number,
             joint_commits=self.shared.joint_commits,
+            reservation_policy=ReservationPolicy(
+                limits.max_reservation_ms / 1000, metrics.reservations, metrics.reservation_wait_seconds.observe
+            ),
         )
         self.clients = ClientInspector(driver.engine, self._coordinator, self._sessions)
         self._origin = origin
@@ -226,7 +230,15 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         subscriptions = SubscriptionHandlers(driver, self._admission, level, clock)
         tier = TierHandlers(driver, self._reads, self.shared.tier_reader, level, clock, scarce, full_peers)
         self._requests = build_handlers(
-            Components(self._reads, self._writes, self._barriers, self._packs, subscriptions, tier)
+            Components(
+                self._reads,
+                self._writes,
+                self._barriers,
+                self._packs,
+                subscriptions,
+                tier,
+                self._coordinator.reservations,
+            )
         )
         self.shared.add_service(self.number, self)
 

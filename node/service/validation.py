@@ -75,6 +75,7 @@ class SessionLimits:
         slice_objects: Objects of a large transaction that are checked for conflicts per loop iteration. 0 means a
             default that takes a few milliseconds.
         blob_store: The location from which offloaded blobs are served, or an empty string.
+        max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
     """
 
     max_record_bytes: int = 64 << 20
@@ -91,6 +92,7 @@ class SessionLimits:
     max_blob_bytes: int = 0
     slice_objects: int = 0
     blob_store: str = ""
+    max_reservation_ms: int = 10_000
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:

@@ -144,6 +144,7 @@ class WriteHandlers:
         txn = pending.PendingTransaction(session, transaction_id, parsed, body, responder, is_vote, parts)
         if isinstance(request, pb.Commit) and request.HasField("joint"):
             txn.joint = copy(request.joint)  # a reference would keep the whole request in memory
+        txn.ticket = request.ticket
         self._coordinator.begin(txn, begun)
         self.schedule_work()
 

@@ -54,6 +54,7 @@ from raftstorage.node.transactions.pending import (
     PendingTransaction,
     Proposal,
 )
+from raftstorage.node.transactions.reservations import ReservationPolicy, ReservationQueue
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, timestamp_tid
 
@@ -77,6 +78,7 @@ class Coordinator:
         budgets: The budgets that this database shares with the node's other databases.
         database: The number of the database.
         joint_commits: Collects the joint commits of all databases of the node.
+        reservation_policy: The limit and the metrics of reservations. By default, there are no reservations.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class Coordinator:
         budgets: Budgets | None = None,
         database: int = 0,
         joint_commits: JointCommits | None = None,
+        reservation_policy: ReservationPolicy | None = None,
     ) -> None:
         budgets = budgets or Budgets()
         self.database = database
@@ -128,6 +131,13 @@ class Coordinator:
         self._locks = LockTable()
         self._released_oids: dict[bytes, None] = {}  # unlocked oids whose waiters have yet to be retried
         self.oids = OidAllocator(log)
+        self.reservations = ReservationQueue(
+            self._locks,
+            lambda: engine.last_tid,
+            wall_clock,
+            reservation_policy or ReservationPolicy(),
+            budgets.reservations,
+        )
 
     # ---- requests ------------------------------------------------------------------------------------
 
@@ -181,8 +191,15 @@ class Coordinator:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no transaction is voted, waiting, being checked, or proposed."""
-        return not (self.voted or self._waiting or self._proposals_by_id or self._conflict_checks or self._joining)
+        """Whether no transaction is voted, waiting, being checked or proposed, and nothing is reserved."""
+        return not (
+            self.voted
+            or self._waiting
+            or self._proposals_by_id
+            or self._conflict_checks
+            or self._joining
+            or self.reservations.entries
+        )
 
     def try_lock(self, request: LockRequest) -> bool:
         """Try to lock a small transaction's objects, as the first step of an in-process vote. Thread-safe.
@@ -190,9 +207,9 @@ class Coordinator:
         The caller completes the vote by checking the serials against the engine. Whatever the result of that
         check, the caller must call `hold_vote` before making any other request with this transaction id.
 
-        Returns False if an object is not available. The caller must then use `begin`.
+        Returns False if an object is locked or may be reserved. The caller must then use `begin`.
         """
-        return self._locks.try_acquire(request) is None
+        return not self.reservations.entries and self._locks.try_acquire(request) is None
 
     def hold_vote(self, txn: PendingTransaction, now: float) -> None:
         """Keep a voted transaction and its locks until it is finished or its lease expires."""
@@ -215,7 +232,7 @@ class Coordinator:
         Call this after the invalidations have been sent to the clients.
         """
         freed, blocked = self._locks.release(request), self._locks.wait_queues
-        if not blocked:
+        if not blocked and not self.reservations.entries:
             return outcome_event(b"", outcome, self._engine)
         event = outcome_event(b"", outcome, self._engine, wanted=not blocked.keys().isdisjoint(freed))
         self._wake_waiters(freed, now)
@@ -252,6 +269,7 @@ class Coordinator:
         """
         owned = [txn.transaction_id for table in self._tables for txn in table.values() if txn.owner is owner]
         freed = [oid for identity in owned for oid in self._drop(identity, respond=False)]
+        self.reservations.on_session_closed(owner, now)
         self._wake_waiters(freed, now)
 
     def abort_votes_of(self, owner: object, now: float) -> int:
@@ -266,7 +284,7 @@ class Coordinator:
         return len(owned)
 
     def tick(self, now: float) -> None:
-        """Revoke the votes whose lease has expired, and time out incomplete joint commits.
+        """Revoke the votes whose lease has expired, and time out incomplete joint commits and reservations.
 
         Both tables are ordered by deadline.
         """
@@ -274,6 +292,8 @@ class Coordinator:
             self._expire(txn, now)
         while self._joining and (txn := next(iter(self._joining.values()))).deadline <= now:
             self._wake_waiters(self._drop(txn.transaction_id), now)
+        if self.reservations.entries:
+            self.reservations.tick(now)
         if self.fragment_writer.queue:  # a joint commit ahead in the queue may have failed in another database
             self.fragment_writer.fill_window()
 
@@ -401,6 +421,7 @@ class Coordinator:
         for txn in waiting:
             txn.reply(not_leader())
         self.oids.on_leadership_lost()
+        self.reservations.on_leadership_lost()
 
     def on_leader_ready(self) -> None:
         """Resume tid allocation, now that this node is the leader and has applied all earlier commits."""
@@ -469,6 +490,9 @@ class Coordinator:
         if txn.joint is not None:
             self._join(txn, now)
             return False
+        if self.reservations.entries and self.reservations.blocks(txn, txn.ticket):
+            txn.reply(failure_event(pb.RESERVED, "the retry of another transaction has reserved an object"))
+            return False
         locked_oid = self._locks.try_acquire(txn)
         if locked_oid is not None:
             return self._enqueue_waiter(txn, locked_oid, now)
@@ -500,6 +524,8 @@ class Coordinator:
         Waiters that do not fit into this time slice are retried by `advance`. Until then, no other transaction can
         lock the objects that they are waiting for.
         """
+        if self.reservations.entries:
+            self.reservations.grant_ready(now)
         if not self._locks.wait_queues:
             return
         freed = [oid for oid in oids if oid in self._locks.wait_queues]

@@ -34,6 +34,7 @@ CODES: dict[int, int] = {
     pb.UNDO_REFUSED: 10,
     pb.UNSUPPORTED: 12,
     pb.NO_SUCH_DATABASE: 5,
+    pb.RESERVED: 10,
 }
 
 

@@ -71,6 +71,7 @@ class PendingTransaction(LockRequest):
         conflict_check: Set while a large transaction is being checked for conflicts or is waiting for a lock.
         memory_bytes: Approximate memory used by the transaction.
         joint: Set if the transaction is a participant of a joint commit.
+        ticket: See `Vote.ticket` in storage.proto.
     """
 
     __slots__ = (
@@ -83,6 +84,7 @@ class PendingTransaction(LockRequest):
         "memory_bytes",
         "parts",
         "reply",
+        "ticket",
         "tid",
         "transaction",
         "waiting_since",
@@ -104,6 +106,7 @@ class PendingTransaction(LockRequest):
         self.parts = parts
         self.conflict_check: ConflictCheck | None = None
         self.joint: pb.Joint | None = None
+        self.ticket = 0
         self.deadline = 0.0
         self.blocked_on = b""
         self.waiting_since = 0.0

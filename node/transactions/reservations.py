@@ -1,0 +1,221 @@
+"""The leader's queue of reservations, which give a transaction that lost a conflict its turn. No I/O.
+
+A reservation is only a hint: it decides who votes first, and never whether a transaction commits. Reservations are
+ordered by *ticket*, and both votes and reservations wait only for lower tickets. A client uses one ticket in all
+databases, so waits cannot form a cycle.
+
+A reservation is *queued* until no earlier one overlaps it. It then *holds* its objects, so that later votes on
+them are turned back. It is *granted* once the votes that had already locked those objects have ended.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from raftstorage.node.replica.admission import Amount
+from raftstorage.node.replica.budgets import Budget, Share
+from raftstorage.node.transactions.errors import busy, not_leader
+from raftstorage.node.transactions.locks import LockTable
+from raftstorage.node.transactions.oids import Reply
+from raftstorage.node.transactions.pending import LockRequest
+from raftstorage.proto import storage_pb2 as pb
+
+#: The number and the memory of the reservations in all databases of a node.
+MAX_RESERVATIONS = Amount(1000, 24 << 20)
+#: Memory used by one reserved oid.
+OID_OVERHEAD_BYTES = 120
+#: A reservation stays queued for at most this multiple of the longest time for which objects may be held.
+MAX_WAIT_FACTOR = 3
+
+
+@dataclass(frozen=True, slots=True)
+class ReservationPolicy:
+    """The operator's limit on reservations, and the metrics that they update.
+
+    Attributes:
+        max_hold_seconds: The longest time for which a reservation holds its objects. 0 disables reservations.
+        events: Counts "granted", "expired", "timed_out" and "refused" reservations.
+        observe_wait: Called with the seconds for which a reservation waited.
+    """
+
+    max_hold_seconds: float = 0.0
+    events: Counter[str] = field(default_factory=Counter)
+    observe_wait: Callable[[float], None] = lambda seconds: None
+
+
+@dataclass(slots=True, eq=False)
+class _Reservation:
+    """One entry of the queue. See `Reserve` in storage.proto.
+
+    Attributes:
+        deadline: When the reservation is removed, whether it is queued or holding.
+        reply: Responds to the request that is waiting for the grant, if there is such a request.
+        blockers: The overlapping reservations with a lower ticket.
+    """
+
+    id: bytes
+    owner: object
+    ticket: int
+    written: frozenset[bytes]
+    checked: frozenset[bytes]
+    is_for_vote: bool
+    hold_seconds: float
+    queued_at: float
+    deadline: float
+    reply: Reply | None = None
+    is_holding: bool = False
+    blockers: set[_Reservation] = field(default_factory=set)
+
+    @property
+    def memory_bytes(self) -> int:
+        return OID_OVERHEAD_BYTES * (len(self.written) + len(self.checked))
+
+    def overlaps(self, written: Collection[bytes], checked: Collection[bytes]) -> bool:
+        """Return whether either side writes an object that the other side writes or checks."""
+        return (
+            _intersects(self.written, written)
+            or _intersects(self.written, checked)
+            or _intersects(self.checked, written)
+        )
+
+
+def _intersects(reserved: frozenset[bytes], oids: Collection[bytes]) -> bool:
+    """Return whether the collections share an oid, in time proportional to the smaller collection."""
+    if len(oids) <= len(reserved):
+        return not reserved.isdisjoint(oids)
+    return any(map(oids.__contains__, reserved))
+
+
+class ReservationQueue:
+    """The reservations of one database.
+
+    Args:
+        locks: The locks of the database's votes.
+        last_tid: Returns the database's last applied tid.
+        wall_clock: Returns seconds since the epoch. Tickets are derived from it only so that the tickets of
+            different databases are roughly in arrival order.
+        policy: The time limit and the metrics.
+        budget: The budget that the node's databases share.
+    """
+
+    def __init__(
+        self,
+        locks: LockTable,
+        last_tid: Callable[[], bytes],
+        wall_clock: Callable[[], float],
+        policy: ReservationPolicy,
+        budget: Budget | None = None,
+    ) -> None:
+        #: The reservations by id, in arrival order. Read-only outside this class.
+        self.entries: dict[bytes, _Reservation] = {}
+        self._locks = locks
+        self._last_tid = last_tid
+        self._wall_clock = wall_clock
+        self._policy = policy
+        self._usage = Share(budget)
+
+    def reserve(self, owner: object, request: pb.Reserve, reply: Reply, now: float) -> None:
+        """Queue a reservation for session `owner`, or wait for the grant of one that was only queued."""
+        entry = self.entries.get(request.id)
+        if entry is None and self._policy.max_hold_seconds and not self._usage.reaches(MAX_RESERVATIONS):
+            entry = self._add(owner, request, now)
+        if entry is None or entry.owner is not owner or entry.reply is not None or entry.is_holding:
+            self._policy.events["refused"] += 1
+            reply(pb.Event(failure=busy("the leader cannot take this reservation; continue without it")))
+        elif request.queue_only:
+            reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket)))
+        else:
+            entry.reply = reply
+            self.grant_ready(now)
+
+    def release(self, reservation_id: bytes, now: float) -> None:
+        """End a reservation. Does nothing if it is unknown."""
+        if (entry := self.entries.get(reservation_id)) is not None:
+            self._remove([entry], now)
+
+    def blocks(self, txn: LockRequest, ticket: int) -> bool:
+        """Return whether a reservation with a ticket below `ticket` holds one of the transaction's objects."""
+        written, checked = (set(oids) if isinstance(oids, list) else oids for oids in (txn.written, txn.checked))
+        return any(
+            each.is_holding and not each.is_for_vote and each.ticket < ticket and each.overlaps(written, checked)
+            for each in self.entries.values()
+        )
+
+    def grant_ready(self, now: float) -> None:
+        """Grant the reservations that have nothing left to wait for. Call this after locks were released."""
+        for entry in self.entries.values():
+            if entry.reply is None or entry.blockers:
+                continue
+            if not entry.is_holding:
+                entry.is_holding, entry.deadline = True, now + entry.hold_seconds
+            if entry.is_for_vote or not (
+                self._is_being_written(entry.written) or self._is_being_written(entry.checked)
+            ):
+                reply, entry.reply = entry.reply, None
+                entry.deadline = now + entry.hold_seconds
+                self._policy.events["granted"] += 1
+                self._policy.observe_wait(now - entry.queued_at)
+                reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket, last_tid=self._last_tid())))
+
+    def tick(self, now: float) -> None:
+        """End the reservations that have waited, or held their objects, for too long."""
+        overdue = [each for each in self.entries.values() if each.deadline <= now]
+        for entry in overdue:
+            if entry.is_holding and entry.reply is None:
+                self._policy.events["expired"] += 1
+            else:
+                self._policy.events["timed_out"] += 1
+                self._policy.observe_wait(now - entry.queued_at)
+        self._remove(overdue, now)
+
+    def on_session_closed(self, owner: object, now: float) -> None:
+        self._remove([each for each in self.entries.values() if each.owner is owner], now)
+
+    def on_leadership_lost(self) -> None:
+        entries, self.entries = self.entries, {}
+        self._usage.clear()
+        for entry in entries.values():
+            if entry.reply is not None:
+                entry.reply(not_leader())
+
+    def _add(self, owner: object, request: pb.Reserve, now: float) -> _Reservation:
+        limit = self._policy.max_hold_seconds
+        latest = max((each.ticket for each in self.entries.values()), default=0)
+        entry = _Reservation(
+            request.id,
+            owner,
+            request.ticket or max(int(self._wall_clock() * 1e6), latest + 1),
+            frozenset(request.written),
+            frozenset(request.checked),
+            request.for_vote,
+            hold_seconds=min(request.hold_ms / 1000, limit),
+            queued_at=now,
+            deadline=now + min(request.wait_ms / 1000, MAX_WAIT_FACTOR * limit),
+        )
+        for other in self.entries.values():
+            # Votes need no order among themselves: the lock table gives them one.
+            if other.ticket == entry.ticket or (other.is_for_vote and entry.is_for_vote):
+                continue
+            earlier, later = (other, entry) if other.ticket < entry.ticket else (entry, other)
+            if not later.is_holding and earlier.overlaps(later.written, later.checked):
+                later.blockers.add(earlier)
+        self.entries[entry.id] = entry
+        self._usage.add(entry.memory_bytes)
+        return entry
+
+    def _remove(self, ended: list[_Reservation], now: float) -> None:
+        for entry in ended:
+            del self.entries[entry.id]
+            self._usage.remove(entry.memory_bytes)
+            if entry.reply is not None:
+                entry.reply(pb.Event(failure=busy("the reservation was not granted in time; continue without it")))
+        for entry in self.entries.values():
+            entry.blockers.difference_update(ended)
+        self.grant_ready(now)
+
+    def _is_being_written(self, oids: frozenset[bytes]) -> bool:
+        """Return whether a vote has locked one of `oids` for writing."""
+        coarse = self._locks.coarse_holder
+        return _intersects(oids, self._locks.writers) or (coarse is not None and _intersects(oids, coarse.written))
