@@ -443,9 +443,6 @@ class MemoryStorage(UndoMixin, ConflictResolvingStorage):
             ]
         return (describe(head) for head in reversed(heads) if head.status in (b"", b" "))
 
-    def _require_history_support(self) -> None:
-        """Do nothing: this storage always keeps history."""
-
     # ---- writing -----------------------------------------------------------------------------------------------
 
     def new_oid(self) -> bytes:

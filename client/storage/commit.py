@@ -9,7 +9,6 @@ from typing import Any
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.routing.retry import error_after_send
-from raftstorage.proto import HISTORY_LEVEL
 
 from ..cache import RecordCache
 from ..cluster import Cluster
@@ -171,9 +170,7 @@ class CommitMixin:
             Unsupported: A node is too old to support deletions.
             StorageTransactionError: `transaction` is not the active transaction.
         """
-        active = self._require_active(transaction)
-        self._require_history_support()
-        active.delete(oid, serial)
+        self._require_active(transaction).delete(oid, serial)
 
     def discard_pending(self, oids: Iterable[bytes], transaction: Any) -> None:
         """Remove the stored records and read checks of some objects from the transaction. `take_back` is an alias.
@@ -359,13 +356,6 @@ class CommitMixin:
     def _require_writable(self) -> None:
         if self._read_only:
             raise POSException.ReadOnlyError(*self._read_only_reason)
-
-    def _require_history_support(self) -> None:
-        with zodb_errors():
-            if not self.cluster.supports_level(HISTORY_LEVEL):
-                raise POSException.Unsupported(
-                    "a node of the cluster is too old for undo, deletions and packs: upgrade all nodes"
-                )
 
     def _require_active(self, transaction: Any) -> ActiveTransaction:
         """Return the state of the active transaction, which must be `transaction` and must not have voted.

@@ -136,6 +136,12 @@ def deferred_attribute() -> Any:
     return _DeferredAttribute()
 
 
+def take_deferred_attributes(storage: object) -> list[object]:
+    """Unset the deferred attributes of a storage, and return their values."""
+    values, kind = vars(storage), type(storage)
+    return [values.pop(name) for name in list(values) if isinstance(getattr(kind, name, None), _DeferredAttribute)]
+
+
 class Closeable(Protocol):
     def close(self) -> None: ...
 

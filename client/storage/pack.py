@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Any
 
 from raftstorage.client.cluster import Call, Cluster, admin, gc_marker
 from raftstorage.proto import storage_pb2 as pb
@@ -15,6 +14,7 @@ from ..cache import RecordCache
 from ..zodb import POSException
 from .errors import zodb_errors
 from .multidb import has_other_databases
+from .tpc import require_history_support
 
 log = logging.getLogger(__name__)
 
@@ -22,47 +22,28 @@ log = logging.getLogger(__name__)
 MAX_FUTURE_SECONDS = 86_400
 
 
-class PackMixin:
-    """The pack methods of `ClientStorage`."""
+class Packer:
+    """Requests packs for the storage `name`, and protects its objects that other databases refer to."""
 
-    cluster: Cluster
-    cache: RecordCache
-    pack_gc: bool | None
-    _is_referenced = False  # whether `mark_referenced` has already completed
-    _require_writable: Callable[[], None]
-    _require_history_support: Callable[[], None]
-    getName: Callable[[], str]  # noqa: N815
+    def __init__(
+        self, cluster: Cluster, cache: RecordCache, name: str, require_writable: Callable[[], None]
+    ) -> None:
+        self.cluster = cluster
+        self.cache = cache
+        self._name = name
+        self._require_writable = require_writable
+        self._is_referenced = False  # whether `mark_referenced` has already completed
 
     def pack(
         self,
-        pack_time: float | None = None,
-        referencesf: Any = None,
-        gc: bool | None = None,
+        pack_time: float | None,
+        gc: bool | None,
         *,
-        wait: bool = True,
-        days: float = 0,
-        progress: Callable[[pb.PackState], object] | None = None,
+        wait: bool,
+        days: float,
+        progress: Callable[[pb.PackState], object] | None,
     ) -> None:
-        """Remove old revisions, and optionally unreferenced objects, on all nodes.
-
-        The leader runs the pack. It continues after a failover, and after this client disconnects.
-
-        Args:
-            pack_time: Remove the revisions that had been replaced by this time, in seconds since 1970. None means
-                now.
-            referencesf: Ignored, because the leader finds the references itself.
-            gc: Whether to remove unreferenced objects. None uses the storage's `pack_gc`. If that is None too,
-                they are removed unless the database is part of a multi-database or another database has referred
-                to it.
-            wait: If true, return when the pack is done. Otherwise return when the leader has accepted it.
-            days: Number of days to subtract from `pack_time`.
-            progress: Called with each progress report from the leader.
-
-        Raises:
-            ValueError: The time is more than a day ahead of both the clock and the last transaction.
-            ReadOnlyError: The storage is read-only.
-            Unsupported: A node is too old to support packing.
-        """
+        """Remove old revisions, and optionally unreferenced objects, on all nodes."""
         now = time.time()
         until = days_before(now if pack_time is None else pack_time, days)
         tid = timestamp_tid(until)
@@ -75,9 +56,8 @@ class PackMixin:
                     f"1970, up to {now:.0f}"
                 )
         self._require_writable()
-        self._require_history_support()
-        requested_gc = self.pack_gc if gc is None else gc
-        collect = False if requested_gc is None and has_other_databases() else requested_gc
+        require_history_support(self.cluster)
+        collect = False if gc is None and has_other_databases() else gc
         with zodb_errors():
             state = admin.pack(self.cluster, tid, collect, progress, wait=wait)
         if not wait:
@@ -86,7 +66,7 @@ class PackMixin:
             log.warning("packed, but %s", state.problem)
         if deferred := admin.describe_deferred_pack(state):
             log.info("packed, but %s", deferred)
-        if requested_gc is None and state.tid and not state.collect:
+        if gc is None and state.tid and not state.collect:
             log.warning(
                 "%s: pack(gc=True), or a storage with pack_gc=True, removes them", admin.GC_SKIPPED_MESSAGE
             )
@@ -94,11 +74,7 @@ class PackMixin:
         self.cache.clear()  # the cache may hold revisions that the pack removed
 
     def mark_referenced(self) -> None:
-        """Record that another database refers to objects in this database. `mark_referred` is an alias.
-
-        Call this before the other database commits the reference. From then on, `pack` does not remove
-        unreferenced objects unless it is told to. Logs a warning if the mark cannot be stored.
-        """
+        """Record that another database refers to objects in this database."""
         if self._is_referenced:
             return
         try:
@@ -110,12 +86,10 @@ class PackMixin:
         self._is_referenced = True  # set only now, so that no other thread commits a reference before the mark
         if not is_marked:
             log.warning(
-                "cannot mark %s as referenced by another database: always pack it with gc=False", self.getName()
+                "cannot mark %s as referenced by another database: always pack it with gc=False", self._name
             )
 
-    mark_referred = mark_referenced
-
-    def lastPack(self) -> bytes:  # noqa: N802
+    def last_pack(self) -> bytes:
         """Return the tid that the database was last packed to, or zeros if it was never packed (ZODB#322)."""
         with zodb_errors():
             size = self.cluster.read(

@@ -42,11 +42,12 @@ from .lifecycle import (
     deferred_attribute,
     register_close_at_exit,
     register_detach_after_fork,
+    take_deferred_attributes,
 )
 from .load import LoadMixin
 from .multidb import check_distinct_clusters
 from .oids import OidAllocator
-from .pack import PackMixin
+from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS, ReadAhead
 from .tpc import Phase
@@ -77,7 +78,6 @@ class ClientStorage(
     HistoryMixin,
     IterationMixin,
     UndoMixin,
-    PackMixin,
     ConflictResolvingStorage,
 ):
     """A thread-safe ZODB storage that keeps its data in a cluster or in an embedded database.
@@ -146,6 +146,8 @@ class ClientStorage(
 
     cluster: Cluster = deferred_attribute()
     cache: RecordCache = deferred_attribute()
+    _opened: CachedCluster = deferred_attribute()
+    _packer: Packer = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
     _ahead: ReadAhead | None = deferred_attribute()
     _blobs: BlobDirectory = deferred_attribute()
@@ -280,6 +282,7 @@ class ClientStorage(
         self._subscribe_to_invalidations(cluster.invalidations, cache, oids)
         self._ahead = ahead = ReadAhead(cluster, cache, self._max_read_ahead)
         cluster.metrics.watch_cache(ahead.stats)
+        self._packer = Packer(cluster, cache, self._name, self._require_writable)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
             self._read_only, self._read_only_reason = True, ("this client does not have the writer role",)
@@ -298,10 +301,7 @@ class ClientStorage(
         This is called automatically in the child after `os.fork()`. Afterwards, every call except `close` raises
         OpenedBeforeFork.
         """
-        mine = self.__dict__
-        names = ("_opened", "cluster", "cache", "_oids", "_ahead", "_blobs")
-        kept = [self._opener, *(mine.pop(name, None) for name in names)]
-        self._opener = OpenedInParent(self._name, kept)
+        self._opener = OpenedInParent(self._name, [self._opener, *take_deferred_attributes(self)])
         self._commit_lock, self._lock, self._phase = threading.Lock(), threading.RLock(), None
 
     strand = detach_after_fork
@@ -470,6 +470,54 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- packing -----------------------------------------------------------------------------------------
+
+    def pack(
+        self,
+        pack_time: float | None = None,
+        referencesf: Any = None,
+        gc: bool | None = None,
+        *,
+        wait: bool = True,
+        days: float = 0,
+        progress: Callable[[pb.PackState], object] | None = None,
+    ) -> None:
+        """Remove old revisions, and optionally unreferenced objects, on all nodes.
+
+        The leader runs the pack. It continues after a failover, and after this client disconnects.
+
+        Args:
+            pack_time: Remove the revisions that had been replaced by this time, in seconds since 1970. None means
+                now.
+            referencesf: Ignored, because the leader finds the references itself.
+            gc: Whether to remove unreferenced objects. None uses the storage's `pack_gc`. If that is None too,
+                they are removed unless the database is part of a multi-database or another database has referred
+                to it.
+            wait: If true, return when the pack is done. Otherwise return when the leader has accepted it.
+            days: Number of days to subtract from `pack_time`.
+            progress: Called with each progress report from the leader.
+
+        Raises:
+            ValueError: The time is more than a day ahead of both the clock and the last transaction.
+            ReadOnlyError: The storage is read-only.
+            Unsupported: A node is too old to support packing.
+        """
+        self._packer.pack(pack_time, self.pack_gc if gc is None else gc, wait=wait, days=days, progress=progress)
+
+    def mark_referenced(self) -> None:
+        """Record that another database refers to objects in this database. `mark_referred` is an alias.
+
+        Call this before the other database commits the reference. From then on, `pack` does not remove
+        unreferenced objects unless it is told to. Logs a warning if the mark cannot be stored.
+        """
+        self._packer.mark_referenced()
+
+    mark_referred = mark_referenced
+
+    def lastPack(self) -> bytes:  # noqa: N802
+        """Return the tid that the database was last packed to, or zeros if it was never packed (ZODB#322)."""
+        return self._packer.last_pack()
 
     # ---- conflicts and invalidations -------------------------------------------------------------------
 

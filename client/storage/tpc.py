@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
 from raftstorage.client.routing.retry import error_after_send, vote_call
-from raftstorage.proto import MAX_METADATA_BYTES, PARTS_LEVEL
+from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
@@ -80,6 +80,15 @@ def build_header(transaction: Any, tid: bytes | None, status: str | bytes) -> pb
     return head
 
 
+def require_history_support(cluster: Cluster) -> None:
+    """Raise Unsupported unless all nodes support undo, deletions and packs."""
+    with zodb_errors():
+        if not cluster.supports_level(HISTORY_LEVEL):
+            raise POSException.Unsupported(
+                "a node of the cluster is too old for undo, deletions and packs: upgrade all nodes"
+            )
+
+
 class Storage(ConflictResolver, Protocol):
     """The parts of `ClientStorage` that a transaction uses."""
 
@@ -138,6 +147,7 @@ class ActiveTransaction:
         self._restored.add(oid)
 
     def delete(self, oid: bytes, serial: bytes) -> None:
+        require_history_support(self.storage.cluster)
         if (serial or Z64) == Z64:  # no revision has this serial
             raise POSException.ConflictError(oid=oid, serials=(self.storage.getTid(oid), Z64))
         self._put(Record(oid, serial, no_data=True))
@@ -148,6 +158,7 @@ class ActiveTransaction:
         If this raises UndoError, the transaction is unchanged.
         """
         storage = self.storage
+        require_history_support(storage.cluster)
         with zodb_errors():  # the undo must see all transactions that were committed before
             point = storage.cluster.read_point()
             storage.cluster.invalidations.wait_for(point, storage.delivery_timeout)

@@ -204,7 +204,6 @@ class UndoMixin:
 
     cluster: Cluster
     _require_active: Callable[[Any], UndoTarget]
-    _require_history_support: Callable[[], None]
     lastTransaction: Callable[[], bytes]  # noqa: N815
 
     def supportsUndo(self) -> bool:  # noqa: N802
@@ -232,9 +231,7 @@ class UndoMixin:
             UndoError: The transaction cannot be undone. Nothing was changed.
             Unsupported: A node is too old to support undo.
         """
-        active = self._require_active(transaction)
-        self._require_history_support()
-        return None, active.undo(_parse_undo_id(transaction_id), leave)
+        return None, self._require_active(transaction).undo(_parse_undo_id(transaction_id), leave)
 
     def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
         """Return the record that the active transaction has stored for an object. `to_store` is an alias.
