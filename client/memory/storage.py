@@ -12,7 +12,7 @@ import tempfile
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +22,13 @@ from raftstorage.client.storage.blob_staging import BlobReader
 from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.storage.snapshot_reader import NO_REVISION, ObjectRevision
-from raftstorage.client.storage.undo import UndoMixin, describe
+from raftstorage.client.storage.undo import (
+    Description,
+    describe,
+    parse_undo_id,
+    select_undoable,
+    specification_filter,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
@@ -248,7 +254,7 @@ class _OpenedInParent:
     interfaces.IExternalGC,
     interfaces.IBlobStorageRestoreable,
 )
-class MemoryStorage(UndoMixin, ConflictResolvingStorage):
+class MemoryStorage(ConflictResolvingStorage):
     """A ZODB storage that keeps its data in memory, for use as `ZODB.DB(MemoryStorage())`.
 
     The storage starts empty. Its data is lost when the process exits or the storage is garbage collected.
@@ -434,6 +440,47 @@ class MemoryStorage(UndoMixin, ConflictResolvingStorage):
         with self._lock:
             found = self.revisions.transactions_between(start or Z64, stop or MAX_TID)
         return (CommittedTransaction(each.to_message()) for each in found)
+
+    def supportsUndo(self) -> bool:  # noqa: N802
+        """Return True, because the storage supports undo."""
+        return True
+
+    def undo(
+        self, transaction_id: bytes, transaction: Any, leave: Callable[[bytes], bool] = lambda record: False
+    ) -> tuple[None, list[bytes]]:
+        """Undo a committed transaction. Call this between `tpc_begin` and `tpc_vote`.
+
+        See `ClientStorage.undo`.
+        """
+        return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
+
+    def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
+        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
+
+        See `ClientStorage.get_pending_record`.
+        """
+        record = self._require_active(transaction).records[oid]
+        return None if record.no_data else record.data
+
+    to_store = get_pending_record
+
+    def undoLog(  # noqa: N802
+        self,
+        first: int = 0,
+        last: int = -20,
+        filter: Callable[[Description], object] | None = None,  # noqa: A002
+    ) -> list[Description]:
+        """List the transactions that can be undone, newest first.
+
+        See `ClientStorage.undoLog`.
+        """
+        return select_undoable(self._iter_undoable, first, last, filter)
+
+    def undoInfo(  # noqa: N802
+        self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
+    ) -> list[Description]:
+        """Like `undoLog`, but return only the entries that contain all items of `specification`."""
+        return self.undoLog(first, last, specification_filter(specification))
 
     def _iter_undoable(self, wanted: int) -> Iterator[dict[str, Any]]:
         with self._lock:

@@ -9,8 +9,9 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import zope.interface
@@ -51,7 +52,7 @@ from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS, ReadAhead
 from .tpc import Phase
-from .undo import UndoMixin
+from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
@@ -77,7 +78,6 @@ class ClientStorage(
     LoadMixin,
     HistoryMixin,
     IterationMixin,
-    UndoMixin,
     ConflictResolvingStorage,
 ):
     """A thread-safe ZODB storage that keeps its data in a cluster or in an embedded database.
@@ -470,6 +470,78 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- undo --------------------------------------------------------------------------------------------
+
+    def supportsUndo(self) -> bool:  # noqa: N802
+        """Return True, because the storage supports undo."""
+        return True
+
+    def undo(
+        self, transaction_id: bytes, transaction: Any, leave: Callable[[bytes], bool] = lambda record: False
+    ) -> tuple[None, list[bytes]]:
+        """Undo a committed transaction. Call this between `tpc_begin` and `tpc_vote`.
+
+        One transaction can undo several others in sequence. If an object was changed after the undone transaction,
+        conflict resolution may preserve that change. `tpc_vote` can raise ConflictError if other clients change
+        the same objects concurrently.
+
+        Args:
+            transaction_id: The tid to undo, or an `id` from `undoLog` or `undoInfo`.
+            transaction: The transaction passed to `tpc_begin`.
+            leave: Called with each object's record. Return true to leave that object unchanged.
+
+        Returns:
+            `(None, oids)`, with the oids of the changed objects.
+
+        Raises:
+            UndoError: The transaction cannot be undone. Nothing was changed.
+            Unsupported: A node is too old to support undo.
+        """
+        return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
+
+    def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
+        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
+
+        Args:
+            oid: The object id.
+            transaction: The transaction passed to `tpc_begin`.
+
+        Returns:
+            The record, or None if the transaction deletes the object.
+
+        Raises:
+            KeyError: The transaction has not stored the object.
+        """
+        record = self._require_active(transaction).records[oid]
+        return None if record.no_data else record.data
+
+    to_store = get_pending_record
+
+    def undoLog(  # noqa: N802
+        self,
+        first: int = 0,
+        last: int = -20,
+        filter: Callable[[Description], object] | None = None,  # noqa: A002
+    ) -> list[Description]:
+        """List the transactions that can be undone, newest first.
+
+        Args:
+            first: The index of the first entry to return.
+            last: The index after the last entry to return or, if negative, minus the number of entries.
+            filter: Called with each entry. Only entries for which it returns true are counted and returned.
+
+        Returns:
+            A dictionary for each transaction, with `id`, `time` (seconds since 1970), `user_name`, `description`
+            (bytes) and the items of the transaction's extension.
+        """
+        return select_undoable(partial(iter_undoable, self.cluster, self.lastTransaction()), first, last, filter)
+
+    def undoInfo(  # noqa: N802
+        self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
+    ) -> list[Description]:
+        """Like `undoLog`, but return only the entries that contain all items of `specification`."""
+        return self.undoLog(first, last, specification_filter(specification))
 
     # ---- packing -----------------------------------------------------------------------------------------
 

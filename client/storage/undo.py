@@ -26,6 +26,7 @@ from .snapshot_reader import ObjectRevision
 #: Maximum number of transaction headers per request.
 PAGE_SIZE = 1000
 Description = dict[str, Any]
+Filter = Callable[[Description], object]
 
 
 class _CurrentState(NamedTuple):
@@ -191,125 +192,48 @@ class Undo:
         return self._reader.blob_info(oid, self._tid) == (self._reader.blob_info(oid, whose) if whose else None)
 
 
-class UndoTarget(Protocol):
-    """The active transaction in which an undo stores its records."""
-
-    @property
-    def records(self) -> Mapping[bytes, Record]: ...
-    def undo(self, tid: bytes, leave: Callable[[bytes], bool]) -> list[bytes]: ...
-
-
-class UndoMixin:
-    """The undo methods of `ClientStorage`."""
-
-    cluster: Cluster
-    _require_active: Callable[[Any], UndoTarget]
-    lastTransaction: Callable[[], bytes]  # noqa: N815
-
-    def supportsUndo(self) -> bool:  # noqa: N802
-        """Return True, because the storage supports undo."""
-        return True
-
-    def undo(
-        self, transaction_id: bytes, transaction: Any, leave: Callable[[bytes], bool] = lambda record: False
-    ) -> tuple[None, list[bytes]]:
-        """Undo a committed transaction. Call this between `tpc_begin` and `tpc_vote`.
-
-        One transaction can undo several others in sequence. If an object was changed after the undone transaction,
-        conflict resolution may preserve that change. `tpc_vote` can raise ConflictError if other clients change
-        the same objects concurrently.
-
-        Args:
-            transaction_id: The tid to undo, or an `id` from `undoLog` or `undoInfo`.
-            transaction: The transaction passed to `tpc_begin`.
-            leave: Called with each object's record. Return true to leave that object unchanged.
-
-        Returns:
-            `(None, oids)`, with the oids of the changed objects.
-
-        Raises:
-            UndoError: The transaction cannot be undone. Nothing was changed.
-            Unsupported: A node is too old to support undo.
-        """
-        return None, self._require_active(transaction).undo(_parse_undo_id(transaction_id), leave)
-
-    def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
-        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
-
-        Args:
-            oid: The object id.
-            transaction: The transaction passed to `tpc_begin`.
-
-        Returns:
-            The record, or None if the transaction deletes the object.
-
-        Raises:
-            KeyError: The transaction has not stored the object.
-        """
-        record = self._require_active(transaction).records[oid]
-        return None if record.no_data else record.data
-
-    to_store = get_pending_record
-
-    def undoLog(  # noqa: N802
-        self,
-        first: int = 0,
-        last: int = -20,
-        filter: Callable[[Description], object] | None = None,  # noqa: A002
-    ) -> list[Description]:
-        """List the transactions that can be undone, newest first.
-
-        Args:
-            first: The index of the first entry to return.
-            last: The index after the last entry to return or, if negative, minus the number of entries.
-            filter: Called with each entry. Only entries for which it returns true are counted and returned.
-
-        Returns:
-            A dictionary for each transaction, with `id`, `time` (seconds since 1970), `user_name`, `description`
-            (bytes) and the items of the transaction's extension.
-        """
-        if last < 0:
-            last = first - last
-        found: list[Description] = []
-        number = 0
-        if last <= first:
-            return found
-        for description in self._iter_undoable(last if filter is None else PAGE_SIZE):
-            if filter is None or filter(description):
-                if number >= first:
-                    found.append(description)
-                number += 1
-                if number >= last:
-                    break
+def select_undoable(
+    read: Callable[[int], Iterable[Description]], first: int, last: int, accepts: Filter | None
+) -> list[Description]:
+    """Return the entries for `undoLog`. `read(page_size)` yields all undoable transactions, newest first."""
+    if last < 0:
+        last = first - last
+    found: list[Description] = []
+    number = 0
+    if last <= first:
         return found
+    for description in read(last if accepts is None else PAGE_SIZE):
+        if accepts is None or accepts(description):
+            if number >= first:
+                found.append(description)
+            number += 1
+            if number >= last:
+                break
+    return found
 
-    def undoInfo(  # noqa: N802
-        self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
-    ) -> list[Description]:
-        """Like `undoLog`, but return only the entries that contain all items of `specification`."""
-        if not specification:
-            return self.undoLog(first, last)
-        wanted = dict(specification)
 
-        def fits(description: Description) -> bool:
-            return all(description.get(key) == value for key, value in wanted.items())
+def specification_filter(specification: Mapping[str, Any] | None) -> Filter | None:
+    """Return the filter for `undoInfo`, which accepts the entries that contain all items of `specification`."""
+    if not specification:
+        return None
+    wanted = dict(specification)
+    return lambda description: all(description.get(key) == value for key, value in wanted.items())
 
-        return self.undoLog(first, last, fits)
 
-    def _iter_undoable(self, wanted: int) -> Iterator[Description]:
-        last = self.lastTransaction()
-        before = next_tid(last)
-        while before:
-            count = max(1, min(wanted, PAGE_SIZE))
-            call = Call("transaction_log", pb.TransactionLog(before=before, count=count, at_least=last))
-            with zodb_errors():
-                page = self.cluster.read(call, last).heads
-            for head in page.transactions:
-                if head.tid <= page.packed or head.status == b"p":
-                    return
-                if head.status in (b"", b" "):
-                    yield describe(head)
-            before = page.before
+def iter_undoable(cluster: Cluster, last: bytes, wanted: int) -> Iterator[Description]:
+    """Yield the undoable transactions up to tid `last`, newest first, reading `wanted` per request."""
+    before = next_tid(last)
+    while before:
+        count = max(1, min(wanted, PAGE_SIZE))
+        call = Call("transaction_log", pb.TransactionLog(before=before, count=count, at_least=last))
+        with zodb_errors():
+            page = cluster.read(call, last).heads
+        for head in page.transactions:
+            if head.tid <= page.packed or head.status == b"p":
+                return
+            if head.status in (b"", b" "):
+                yield describe(head)
+        before = page.before
 
 
 def describe(head: pb.CommittedTransaction) -> Description:
@@ -326,7 +250,7 @@ def describe(head: pb.CommittedTransaction) -> Description:
     }
 
 
-def _parse_undo_id(transaction_id: bytes) -> bytes:
+def parse_undo_id(transaction_id: bytes) -> bytes:
     """Return the tid for an `id` from `undoLog`, or for a plain tid. Raises UndoError for any other value."""
     if len(transaction_id) == 8:
         return transaction_id
