@@ -1,4 +1,4 @@
-"""Access to history: an object's revisions, its state at a tid, and iteration over transactions and records."""
+"""Access to history: an object's revisions, and iteration over transactions and records."""
 
 from __future__ import annotations
 
@@ -14,113 +14,16 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 
 from ..cluster import Call, Cluster
-from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
+from ..zodb import DataRecord, TransactionRecord, interfaces
 from ..zodb.pickles import loads
-from .errors import PackedAway, zodb_errors
-from .snapshot_reader import MAX_HISTORY_SIZE, SnapshotReader, fill_large_records, transaction_pages
+from .errors import zodb_errors
+from .snapshot_reader import MAX_HISTORY_SIZE, fill_large_records, transaction_pages
 
 MAX_TID = b"\x7f" + b"\xff" * 7
 
 #: Maximum size of a page of current records. A node needs about 0.1 s to find 3,000 small records, and it must
 #: respond in time even on a busy machine.
 RECORDS_PAGE_BYTES = 1 << 18
-
-
-class HistoryMixin:
-    """The methods of `ClientStorage` that read an object's past revisions."""
-
-    cluster: Cluster
-    lastTransaction: Callable[[], bytes]  # noqa: N815
-    loadBefore: Callable[[bytes, bytes], tuple[bytes, bytes, bytes | None] | None]  # noqa: N815
-
-    lastPack: Callable[[], bytes]  # noqa: N815
-
-    def history(self, oid: bytes, size: int = 1) -> list[dict[str, Any]]:
-        """Return an object's latest revisions, including deletions, newest first.
-
-        Nodes of older releases return at most 10,000 revisions or 16 MiB.
-
-        Args:
-            oid: The object id.
-            size: The maximum number of revisions.
-
-        Returns:
-            A dictionary for each revision, with `time`, `tid`, `serial`, `user_name`, `description`, `size` (0 for
-            a deletion) and the items of the transaction's extension.
-
-        Raises:
-            POSKeyError: The object does not exist.
-        """
-        found = []
-        for revision in self._revisions(oid, max(1, size)):
-            entry: dict[str, Any] = dict(loads(revision.extension)) if revision.extension else {}
-            entry.update(
-                time=TimeStamp(revision.tid).timeTime(),
-                tid=revision.tid,
-                serial=revision.tid,
-                user_name=revision.user,
-                description=revision.description,
-                size=revision.size,
-            )
-            found.append(entry)
-        return found[: max(0, size)]
-
-    def _revisions(self, oid: bytes, size: int) -> list[pb.Revision]:
-        last = self.lastTransaction()
-        found: list[pb.Revision] = []
-        while True:
-            before = found[-1].tid if found else b""
-            count = min(size - len(found), MAX_HISTORY_SIZE)
-            call = Call("history", pb.History(oid=oid, size=count, at_least=last, before=before))
-            try:
-                with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT} if found else ()):
-                    page = self.cluster.read(call, last).history
-            except RequestRefused:  # a concurrent pack has removed the object
-                return found
-            if found and page.revisions[0].tid >= before:  # an older node ignores `before`
-                return found
-            found += page.revisions
-            if not page.more or len(found) >= size:
-                return found
-
-    def loadAt(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:  # noqa: N802
-        """Return an object's state as of a transaction, as proposed in ZODB#323.
-
-        Args:
-            oid: The object id.
-            at: The tid of the last transaction to include.
-
-        Returns:
-            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. For a deleted
-            object, `data` is None and `serial` is the deletion's tid. For an object that did not exist, `data` is
-            None and `serial` is zeros; POSKeyError is not raised.
-
-        Raises:
-            ReadConflictError: A pack has removed the revision.
-        """
-        before = next_tid(min(at, MAX_TID))
-        try:
-            found = self.loadBefore(oid, before)
-        except PackedAway:
-            raise
-        except POSException.POSKeyError:
-            gone = SnapshotReader(self.cluster, self.cluster.invalidations.last).load_before([oid], before)[oid]
-            return None, gone.serial or Z64, None
-        if found is not None:
-            return found
-        if at < self.lastPack():
-            raise POSException.ReadConflictError("the requested revision was packed away", oid=oid)
-        return None, Z64, None
-
-    def _raise_if_deleted(self, oid: bytes) -> None:
-        """Raise PackedAway if an object whose requested revision was removed by a pack has also been deleted."""
-        last = self.cluster.invalidations.last
-        call = Call("load_before", pb.LoadBefore(oid=oid, before=MAX_TID, at_least=last))
-        try:
-            with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT}):
-                self.cluster.read(call, last)
-        except RequestRefused:
-            raise PackedAway(oid=oid) from None
 
 
 class _StoredRecord(DataRecord):
@@ -208,60 +111,64 @@ class _Page(NamedTuple):
     next: bytes
 
 
-class IterationMixin:
-    """The methods of `ClientStorage` that iterate over transactions and current records."""
+class HistoryReader:
+    """Reads past revisions, transactions and current records, up to the tid that `last_transaction` returns."""
 
-    cluster: Cluster
-    lastTransaction: Callable[[], bytes]  # noqa: N815
-    _page: _Page | None = None  # the last page that record_iternext read; never modified
+    def __init__(self, cluster: Cluster, last_transaction: Callable[[], bytes]) -> None:
+        self.cluster = cluster
+        self._last_transaction = last_transaction
+        self._page: _Page | None = None  # the last page that record_iternext read; never modified
 
-    def iterator(self, start: bytes | None = None, stop: bytes | None = None) -> TransactionIterator:
-        """Iterate over the transactions that were committed before this call, oldest first.
+    def history(self, oid: bytes, size: int) -> list[dict[str, Any]]:
+        """Return an object's latest revisions, including deletions, newest first."""
+        found = []
+        for revision in self._revisions(oid, max(1, size)):
+            entry: dict[str, Any] = dict(loads(revision.extension)) if revision.extension else {}
+            entry.update(
+                time=TimeStamp(revision.tid).timeTime(),
+                tid=revision.tid,
+                serial=revision.tid,
+                user_name=revision.user,
+                description=revision.description,
+                size=revision.size,
+            )
+            found.append(entry)
+        return found[: max(0, size)]
 
-        Args:
-            start: The first tid, inclusive. None starts at the beginning.
-            stop: The last tid, inclusive. None continues to the latest transaction.
+    def _revisions(self, oid: bytes, size: int) -> list[pb.Revision]:
+        last = self._last_transaction()
+        found: list[pb.Revision] = []
+        while True:
+            before = found[-1].tid if found else b""
+            count = min(size - len(found), MAX_HISTORY_SIZE)
+            call = Call("history", pb.History(oid=oid, size=count, at_least=last, before=before))
+            try:
+                with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT} if found else ()):
+                    page = self.cluster.read(call, last).history
+            except RequestRefused:  # a concurrent pack has removed the object
+                return found
+            if found and page.revisions[0].tid >= before:  # an older node ignores `before`
+                return found
+            found += page.revisions
+            if not page.more or len(found) >= size:
+                return found
 
-        Returns:
-            An iterator of transactions. Iterating over a transaction yields its records.
-        """
-        last = self.lastTransaction()
+    def iterator(self, start: bytes | None, stop: bytes | None) -> TransactionIterator:
+        """Iterate over the transactions that were committed before this call, oldest first."""
+        last = self._last_transaction()
         return TransactionIterator(self.cluster, start, last if stop is None else min(stop, last))
 
     def changes(self, start: bytes, stop: bytes) -> Iterator[pb.Transactions]:
-        """Iterate over the oids that a range of transactions changed, without loading the records' data.
-
-        If `start` is later than `lastTransaction()`, the cluster is first queried for its latest tid.
-
-        Args:
-            start: The first tid, inclusive.
-            stop: The last tid, inclusive.
-
-        Returns:
-            An iterator of pages of transactions. A large transaction can span several pages.
-        """
+        """Iterate over the oids that a range of transactions changed, without loading the records' data."""
         with zodb_errors():
-            if start > self.lastTransaction():
+            if start > self._last_transaction():
                 stop = min(stop, self.cluster.read_point())
         return transaction_pages(self.cluster, start, stop, stop, only_oids=True)
 
-    def record_iternext(self, next: bytes | None = None) -> tuple[bytes, bytes, bytes, bytes | None]:  # noqa: A002
-        """Return the next current record, in oid order.
-
-        The iteration sees the database as it was at the first call. If a pack removes that state, the iteration
-        continues with the current state.
-
-        Args:
-            next: The token from the previous call, an oid to start at, or None to start at the beginning.
-
-        Returns:
-            `(oid, tid, data, next)`, where `next` is the token for the next call, or None after the last record.
-
-        Raises:
-            ValueError: There is no record at or after the starting point.
-        """
+    def record_iternext(self, next: bytes | None) -> tuple[bytes, bytes, bytes, bytes | None]:  # noqa: A002
+        """Return the next current record, in oid order."""
         token = next or b""
-        start, before = token[:8], token[8:] or next_tid(self.lastTransaction())
+        start, before = token[:8], token[8:] or next_tid(self._last_transaction())
         # A new iteration does not reuse the cached page, because a pack may have run since it was read.
         page = self._page if next is not None else None
         if page is None or page.before != before or not page.start <= start <= page.records[-1].oid:
@@ -301,16 +208,13 @@ class IterationMixin:
                 return _Page(start, before, found.records, found.next)
             start = found.next  # this page contained only deleted objects
 
-    def lastInvalidations(self, count: int) -> list[tuple[bytes, list[bytes]]]:  # noqa: N802
-        """Return `(tid, oids)` for the latest `count` transactions, oldest first.
-
-        A ZEO server calls this at startup.
-        """
-        last = self.lastTransaction()
+    def last_invalidations(self, count: int) -> list[tuple[bytes, list[bytes]]]:
+        """Return `(tid, oids)` for the latest `count` transactions, oldest first."""
+        last = self._last_transaction()
         call = Call("transaction_log", pb.TransactionLog(count=max(1, min(count, 10_000)), at_least=last))
         with zodb_errors():
             heads = self.cluster.read(call, last).heads.transactions
         if not heads or count < 1:
             return []
-        found = [(each.tid, [record.oid for record in each]) for each in self.iterator(heads[-1].tid)]
+        found = [(each.tid, [record.oid for record in each]) for each in self.iterator(heads[-1].tid, None)]
         return found[-count:]

@@ -13,10 +13,11 @@ from raftstorage.proto.tids import Z64, next_tid, previous_tid
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
 from ..zodb import POSException
-from .errors import to_zodb_error, zodb_errors
+from .errors import PackedAway, to_zodb_error, zodb_errors
 from .guards import check_load_snapshot, veto_zodb_commit
+from .history import MAX_TID
 from .readahead import ReadAhead
-from .snapshot_reader import MAX_LOAD_MANY_OIDS
+from .snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
 
 #: `previous_tid`, memoized because all loads of a transaction use the same tid.
 _preceding = lru_cache(128)(previous_tid)
@@ -31,7 +32,7 @@ class LoadMixin:
     cluster: Cluster
     cache: RecordCache
     _ahead: ReadAhead | None  # None while the node is in this process
-    _raise_if_deleted: Callable[[bytes], None]
+    lastPack: Callable[[], bytes]  # noqa: N815
     _latest_tid: Callable[[], bytes]
 
     def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
@@ -199,3 +200,42 @@ class LoadMixin:
         wanted = (oid for oid in oids if not self.cache.has(oid, before))
         while batch := list(islice(wanted, MAX_LOAD_MANY_OIDS)):
             self._ahead.prefetch(batch, before)
+
+    def loadAt(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:  # noqa: N802
+        """Return an object's state as of a transaction, as proposed in ZODB#323.
+
+        Args:
+            oid: The object id.
+            at: The tid of the last transaction to include.
+
+        Returns:
+            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. For a deleted
+            object, `data` is None and `serial` is the deletion's tid. For an object that did not exist, `data` is
+            None and `serial` is zeros; POSKeyError is not raised.
+
+        Raises:
+            ReadConflictError: A pack has removed the revision.
+        """
+        before = next_tid(min(at, MAX_TID))
+        try:
+            found = self.loadBefore(oid, before)
+        except PackedAway:
+            raise
+        except POSException.POSKeyError:
+            gone = SnapshotReader(self.cluster, self.cluster.invalidations.last).load_before([oid], before)[oid]
+            return None, gone.serial or Z64, None
+        if found is not None:
+            return found
+        if at < self.lastPack():
+            raise POSException.ReadConflictError("the requested revision was packed away", oid=oid)
+        return None, Z64, None
+
+    def _raise_if_deleted(self, oid: bytes) -> None:
+        """Raise PackedAway if an object whose requested revision was removed by a pack has also been deleted."""
+        last = self.cluster.invalidations.last
+        call = Call("load_before", pb.LoadBefore(oid=oid, before=MAX_TID, at_least=last))
+        try:
+            with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT}):
+                self.cluster.read(call, last)
+        except RequestRefused:
+            raise PackedAway(oid=oid) from None

@@ -9,7 +9,7 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -36,7 +36,7 @@ from ..zodb import ConflictResolvingStorage, POSException, interfaces
 from .blobs import BlobMixin
 from .commit import CommitMixin
 from .errors import to_zodb_error, zodb_errors
-from .history import HistoryMixin, IterationMixin
+from .history import HistoryReader, TransactionIterator
 from .lifecycle import (
     BackgroundOpener,
     OpenedInParent,
@@ -76,8 +76,6 @@ class ClientStorage(
     CommitMixin,
     BlobMixin,
     LoadMixin,
-    HistoryMixin,
-    IterationMixin,
     ConflictResolvingStorage,
 ):
     """A thread-safe ZODB storage that keeps its data in a cluster or in an embedded database.
@@ -148,6 +146,7 @@ class ClientStorage(
     cache: RecordCache = deferred_attribute()
     _opened: CachedCluster = deferred_attribute()
     _packer: Packer = deferred_attribute()
+    _history: HistoryReader = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
     _ahead: ReadAhead | None = deferred_attribute()
     _blobs: BlobDirectory = deferred_attribute()
@@ -283,6 +282,7 @@ class ClientStorage(
         self._ahead = ahead = ReadAhead(cluster, cache, self._max_read_ahead)
         cluster.metrics.watch_cache(ahead.stats)
         self._packer = Packer(cluster, cache, self._name, self._require_writable)
+        self._history = HistoryReader(cluster, self.lastTransaction)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
             self._read_only, self._read_only_reason = True, ("this client does not have the writer role",)
@@ -470,6 +470,76 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- history -----------------------------------------------------------------------------------------
+
+    def history(self, oid: bytes, size: int = 1) -> list[dict[str, Any]]:
+        """Return an object's latest revisions, including deletions, newest first.
+
+        Nodes of older releases return at most 10,000 revisions or 16 MiB.
+
+        Args:
+            oid: The object id.
+            size: The maximum number of revisions.
+
+        Returns:
+            A dictionary for each revision, with `time`, `tid`, `serial`, `user_name`, `description`, `size` (0 for
+            a deletion) and the items of the transaction's extension.
+
+        Raises:
+            POSKeyError: The object does not exist.
+        """
+        return self._history.history(oid, size)
+
+    def iterator(self, start: bytes | None = None, stop: bytes | None = None) -> TransactionIterator:
+        """Iterate over the transactions that were committed before this call, oldest first.
+
+        Args:
+            start: The first tid, inclusive. None starts at the beginning.
+            stop: The last tid, inclusive. None continues to the latest transaction.
+
+        Returns:
+            An iterator of transactions. Iterating over a transaction yields its records.
+        """
+        return self._history.iterator(start, stop)
+
+    def changes(self, start: bytes, stop: bytes) -> Iterator[pb.Transactions]:
+        """Iterate over the oids that a range of transactions changed, without loading the records' data.
+
+        If `start` is later than `lastTransaction()`, the cluster is first queried for its latest tid.
+
+        Args:
+            start: The first tid, inclusive.
+            stop: The last tid, inclusive.
+
+        Returns:
+            An iterator of pages of transactions. A large transaction can span several pages.
+        """
+        return self._history.changes(start, stop)
+
+    def record_iternext(self, next: bytes | None = None) -> tuple[bytes, bytes, bytes, bytes | None]:  # noqa: A002
+        """Return the next current record, in oid order.
+
+        The iteration sees the database as it was at the first call. If a pack removes that state, the iteration
+        continues with the current state.
+
+        Args:
+            next: The token from the previous call, an oid to start at, or None to start at the beginning.
+
+        Returns:
+            `(oid, tid, data, next)`, where `next` is the token for the next call, or None after the last record.
+
+        Raises:
+            ValueError: There is no record at or after the starting point.
+        """
+        return self._history.record_iternext(next)
+
+    def lastInvalidations(self, count: int) -> list[tuple[bytes, list[bytes]]]:  # noqa: N802
+        """Return `(tid, oids)` for the latest `count` transactions, oldest first.
+
+        A ZEO server calls this at startup.
+        """
+        return self._history.last_invalidations(count)
 
     # ---- undo --------------------------------------------------------------------------------------------
 
