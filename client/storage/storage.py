@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import zope.interface
 from prometheus_client import CollectorRegistry
@@ -33,7 +33,7 @@ from ..cluster.addresses import normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..config.option_validation import MAX_TIMEOUT_SECONDS, validate_options
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
-from .blobs import BlobMixin
+from .blobs import BlobTransfer, directory_opener
 from .commit import CommitMixin
 from .errors import to_zodb_error, zodb_errors
 from .history import HistoryReader, TransactionIterator
@@ -54,10 +54,6 @@ from .readahead import MAX_BATCH_OBJECTS, ReadAhead
 from .tpc import Phase
 from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
 
-if TYPE_CHECKING:
-    from ..blobs import BlobDirectory
-
-
 #: The environment variable that sets the default `zone`.
 ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
 
@@ -74,7 +70,6 @@ ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
 )
 class ClientStorage(
     CommitMixin,
-    BlobMixin,
     LoadMixin,
     ConflictResolvingStorage,
 ):
@@ -142,6 +137,7 @@ class ClientStorage(
             size limits.
     """
 
+    blob_dir: str | None = None
     cluster: Cluster = deferred_attribute()
     cache: RecordCache = deferred_attribute()
     _opened: CachedCluster = deferred_attribute()
@@ -149,7 +145,7 @@ class ClientStorage(
     _history: HistoryReader = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
     _ahead: ReadAhead | None = deferred_attribute()
-    _blobs: BlobDirectory = deferred_attribute()
+    _blobs: BlobTransfer = deferred_attribute()  # only set if there is a blob_dir
 
     def __init__(
         self,
@@ -249,15 +245,17 @@ class ClientStorage(
         self._lock = threading.RLock()  # not used here, but DemoStorage uses its underlying storage's `_lock`
         open_blobs = None
         if blob_dir is not None:
-            open_blobs = self._enable_blobs(
-                blob_dir, shared_blob_dir, blob_cache_size, blob_cache_size_check, wait_timeout
+            self.blob_dir = os.fspath(blob_dir)
+            open_blobs = directory_opener(
+                self.blob_dir, shared_blob_dir, blob_cache_size, blob_cache_size_check, wait_timeout
             )
+            zope.interface.alsoProvides(self, interfaces.IBlobStorage, interfaces.IBlobStorageRestoreable)
 
         def open_all(make: Callable[[], Cluster], timeout: float) -> None:
             with zodb_errors():
                 opened = open_cached(make, cache_size, cache_path, timeout)
                 try:
-                    blobs = None if open_blobs is None else open_blobs(opened.cluster)
+                    blobs = None if open_blobs is None else BlobTransfer(opened.cluster, open_blobs, self.lastPack)
                 except BaseException:
                     opened.close()
                     raise
@@ -271,7 +269,7 @@ class ClientStorage(
         else:
             self._opener = BackgroundOpener(self._name, make, open_all, wait_timeout)
 
-    def _attach(self, opened: CachedCluster, blobs: BlobDirectory | None) -> None:
+    def _attach(self, opened: CachedCluster, blobs: BlobTransfer | None) -> None:
         """Set the attributes that exist only once a node is connected.
 
         Threads that read them earlier wait for this.
@@ -321,7 +319,7 @@ class ClientStorage(
         self._opened.close()
         self.cluster.metrics.watch_cache(None)
         if self.blob_dir is not None:
-            self._blobs.close()
+            self._blobs.directory.close()
 
     def getName(self) -> str:  # noqa: N802
         """Return the storage's `name`, which defaults to its addresses."""
@@ -470,6 +468,93 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- blobs -------------------------------------------------------------------------------------------
+
+    @property
+    def fshelper(self) -> Any:
+        """ZODB's FilesystemHelper for `blob_dir`, or None if the storage has no `blob_dir`."""
+        return None if self.blob_dir is None else self._blobs.directory.fshelper
+
+    def loadBlob(self, oid: bytes, serial: bytes) -> str:  # noqa: N802
+        """Return the path of a blob's read-only file in `blob_dir`, downloading the file if necessary.
+
+        Args:
+            oid: The blob's object id.
+            serial: The tid of the revision.
+
+        Raises:
+            POSKeyError: The revision has no blob. The subclass PackedAway means that a pack removed it.
+            BlobDirectoryFull: There is no disk space for the download.
+            Unsupported: The storage has no `blob_dir`.
+        """
+        with zodb_errors(oid):
+            return str(self._require_blobs().directory.load(oid, serial))
+
+    def openCommittedBlobFile(self, oid: bytes, serial: bytes, blob: Any = None) -> Any:  # noqa: N802
+        """Open a committed blob for reading.
+
+        Unlike with `loadBlob`, the blob cache cannot evict the file before it is open. Raises the same errors as
+        `loadBlob`.
+
+        Args:
+            oid: The blob's object id.
+            serial: The tid of the revision.
+            blob: The `Blob` object that the file belongs to, if any.
+
+        Returns:
+            A BlobFile if `blob` is given, and an ordinary binary file otherwise.
+        """
+        with zodb_errors(oid):
+            return self._require_blobs().directory.open(oid, serial, blob)
+
+    def temporaryDirectory(self) -> str:  # noqa: N802
+        """Return the directory for uncommitted blob files. Raises Unsupported if there is no `blob_dir`."""
+        return self._require_blobs().directory.temp_dir
+
+    def storeBlob(  # noqa: N802
+        self,
+        oid: bytes,
+        oldserial: bytes | str | None,
+        data: bytes,
+        blobfilename: str,
+        version: str,
+        transaction: Any,
+    ) -> None:
+        """Store a blob's record and its file. The file is moved immediately, and uploaded by `tpc_vote`.
+
+        Args:
+            oid: The blob's object id.
+            oldserial: The tid of the revision that the change is based on, or None or zeros for a new object.
+            data: The blob's record.
+            blobfilename: The path of the file. The storage takes ownership of the file.
+            version: Must be empty.
+            transaction: The transaction passed to `tpc_begin`.
+
+        Raises:
+            Unsupported: The storage has no `blob_dir`, or a node is too old to support blobs.
+            StorageTransactionError: `transaction` is not the active transaction.
+        """
+        if version:
+            raise POSException.Unsupported("versions")
+        active = self._require_active(transaction)
+        with self._require_blobs().staging_file(oid, blobfilename, active):
+            # ZODB's tests pass the serial as text, which other storages accept.
+            serial = oldserial.encode("latin-1") if isinstance(oldserial, str) else oldserial
+            active.store(oid, serial, data)
+
+    def restoreBlob(  # noqa: N802
+        self, oid: bytes, serial: bytes, data: bytes, blobfilename: str, prev_txn: bytes | None, transaction: Any
+    ) -> None:
+        """Like `restore`, for a blob. The storage takes ownership of the file `blobfilename` and moves it."""
+        active = self._require_active(transaction)
+        with self._require_blobs().staging_file(oid, blobfilename, active):
+            active.restore(oid, data, prev_txn)
+
+    def _require_blobs(self) -> BlobTransfer:
+        if self.blob_dir is None:
+            raise POSException.Unsupported("the storage was opened without a blob_dir")
+        return self._blobs
 
     # ---- history -----------------------------------------------------------------------------------------
 

@@ -47,7 +47,7 @@ def measure_loads_during_downloads(path: Path, seconds: float, downloads: int) -
 
         def download(number: int) -> None:
             with tempfile.TemporaryFile(dir=path) as file:
-                storage._fetch(oid, tid, file.fileno())
+                storage._blobs._fetch(oid, tid, file.fileno())
 
         def loads(name: str) -> None:
             with Worker(lambda number: storage.loadBefore(z64, maxtid)) as worker:
