@@ -5,7 +5,6 @@ Use `ZODB.DB(ClientStorage("a:7441,b:7441,c:7441"))` or `ZODB.DB(ClientStorage("
 
 from __future__ import annotations
 
-import math
 import os
 import sys
 import threading
@@ -34,8 +33,8 @@ from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..config.option_validation import MAX_TIMEOUT_SECONDS, validate_options
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
 from .blobs import BlobTransfer, directory_opener
-from .commit import CommitMixin
-from .errors import to_zodb_error, zodb_errors
+from .commit import Committer
+from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .history import HistoryReader, TransactionIterator
 from .lifecycle import (
     BackgroundOpener,
@@ -46,12 +45,11 @@ from .lifecycle import (
     take_deferred_attributes,
 )
 from .load import LoadMixin
-from .multidb import check_distinct_clusters
+from .multidb import LIST_REFERENCE_OPCODES, mark_referenced_databases
 from .oids import OidAllocator
 from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS, ReadAhead
-from .tpc import Phase
 from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
 
 #: The environment variable that sets the default `zone`.
@@ -69,7 +67,6 @@ ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
     interfaces.IPrefetchStorage,
 )
 class ClientStorage(
-    CommitMixin,
     LoadMixin,
     ConflictResolvingStorage,
 ):
@@ -182,11 +179,7 @@ class ClientStorage(
         wait_timeout = min(wait_timeout, MAX_TIMEOUT_SECONDS)
         if not read_only:
             commit_timeout = min(commit_timeout, MAX_TIMEOUT_SECONDS)
-        self._commit_lock = threading.Lock()
-        self._last_leader_failure = -math.inf, ""  # time and message of the last failed leader check
-        self._phase: Phase | None = None
-        # `epoch`: the rollback epoch in which this thread's transaction began
-        self._thread_state = threading.local()
+        self._committer = Committer(self, read_only)
         limits: dict[str, int | str | None] = {
             "max_record_bytes": max_record_bytes,
             "max_transaction_bytes": max_transaction_bytes,
@@ -234,14 +227,11 @@ class ClientStorage(
         self.pack_gc = pack_gc
         self._max_read_ahead = read_ahead
         self.delivery_timeout = DELIVERY_TIMEOUT_SECONDS
-        self._read_only = read_only
-        self._read_only_reason: tuple[str, ...] = ()
         # An embedded database has no other replica to fall back on, and users of a local file expect no stale
         # reads.
         is_fresh = kind is not Cluster and consistency != "snapshot"
         self._consistency = "linearizable" if is_fresh else consistency or "snapshot"
         self._wrapper: Any = None
-        self._is_checked = False  # whether `check_distinct_clusters` has found this storage's database
         self._lock = threading.RLock()  # not used here, but DemoStorage uses its underlying storage's `_lock`
         open_blobs = None
         if blob_dir is not None:
@@ -279,11 +269,12 @@ class ClientStorage(
         self._subscribe_to_invalidations(cluster.invalidations, cache, oids)
         self._ahead = ahead = ReadAhead(cluster, cache, self._max_read_ahead)
         cluster.metrics.watch_cache(ahead.stats)
-        self._packer = Packer(cluster, cache, self._name, self._require_writable)
+        self._packer = Packer(cluster, cache, self._name, self._committer.require_writable)
         self._history = HistoryReader(cluster, self.lastTransaction)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
-            self._read_only, self._read_only_reason = True, ("this client does not have the writer role",)
+            self._committer.is_read_only = True
+            self._committer.read_only_reason = ("this client does not have the writer role",)
         if blobs is not None:
             self._blobs = blobs
         if isinstance(cluster, EmbeddedCluster):
@@ -300,7 +291,8 @@ class ClientStorage(
         OpenedBeforeFork.
         """
         self._opener = OpenedInParent(self._name, [self._opener, *take_deferred_attributes(self)])
-        self._commit_lock, self._lock, self._phase = threading.Lock(), threading.RLock(), None
+        self._lock = threading.RLock()
+        self._committer.detach_after_fork()
 
     strand = detach_after_fork
 
@@ -338,7 +330,7 @@ class ClientStorage(
 
     def isReadOnly(self) -> bool:  # noqa: N802
         """Return whether the storage was opened read-only, or the client does not have the writer role."""
-        return self._read_only
+        return self._committer.is_read_only
 
     def getSize(self) -> int:  # noqa: N802
         """Return the approximate size of the database in bytes."""
@@ -363,7 +355,7 @@ class ClientStorage(
         Raises:
             ValueError: Another database of the same multi-database has the same location.
         """
-        self._is_checked = check_distinct_clusters(self)
+        self._committer.register_database(wrapper)
         super().registerDB(wrapper)
         self._wrapper = wrapper
 
@@ -420,7 +412,7 @@ class ClientStorage(
             ClientDisconnected: A required leader or the invalidations did not arrive in time.
         """
         with zodb_errors():
-            self._thread_state.epoch = self.cluster.invalidations.epoch
+            self._committer.thread_state.epoch = self.cluster.invalidations.epoch
             # A ZODB connection that was left open still calls `sync` whenever a transaction begins, even after the
             # storage is closed.
             if self.cluster.is_closed:
@@ -468,6 +460,226 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- committing --------------------------------------------------------------------------------------
+
+    def new_oid(self) -> bytes:
+        """Return a new, unique object id.
+
+        Raises:
+            ReadOnlyError: The storage is read-only.
+            ClientDisconnected: A new range of oids was needed, and no leader responded within `wait_timeout`.
+        """
+        self._committer.require_writable()
+        with zodb_errors():
+            return self._oids.allocate()
+
+    def tpc_begin(self, transaction: Any, tid: bytes | None = None, status: str | bytes = " ") -> None:
+        """Begin a two-phase commit. Blocks while another thread is committing through this storage.
+
+        Args:
+            transaction: The transaction's metadata. Pass the same object to the other commit methods.
+            tid: The tid to commit with when restoring a transaction. By default, the cluster assigns the tid.
+            status: The transaction's status character.
+
+        Raises:
+            ReadOnlyError: The storage is read-only.
+            ReadConflictError: The cluster was rolled back after the transaction began.
+            StorageTransactionError: `tpc_begin` was already called for this transaction.
+            InvalidRequest: The transaction's user, description or extension is too long.
+            ClientDisconnected: The call waited for other commits, and the cluster has no leader.
+        """
+        self._committer.begin(transaction, tid, status)
+
+    def store(self, oid: bytes, serial: bytes | None, data: bytes, version: str, transaction: Any) -> None:
+        """Add an object's new record to the transaction. Conflicts are detected later, by `tpc_vote`.
+
+        Args:
+            oid: The object id.
+            serial: The tid of the revision that the change is based on, or None or zeros for a new object.
+            data: The new record.
+            version: Must be empty.
+            transaction: The transaction passed to `tpc_begin`.
+
+        Raises:
+            RecordTooLarge: The record or the transaction exceeds the size limit.
+            ReadOnlyError: The storage is read-only.
+            StorageTransactionError: `transaction` is not the active transaction.
+        """
+        if version:
+            raise POSException.Unsupported("versions")
+        if LIST_REFERENCE_OPCODES in data:
+            mark_referenced_databases(data)
+        self._committer.require_active(transaction).store(oid, serial, data)
+
+    def restore(
+        self, oid: bytes, serial: bytes, data: bytes | None, version: str, prev_txn: bytes | None, transaction: Any
+    ) -> None:
+        """Add a record copied from another storage, without checking for conflicts.
+
+        Raises the same errors as `store`.
+
+        Args:
+            oid: The object id.
+            serial: Ignored. The record gets the tid passed to `tpc_begin`.
+            data: The record, or None for a deletion.
+            version: Ignored.
+            prev_txn: The tid of an earlier transaction that wrote the same data, or None.
+            transaction: The transaction passed to `tpc_begin`.
+        """
+        self._committer.require_active(transaction).restore(oid, data, prev_txn)
+
+    def deleteObject(self, oid: bytes, serial: bytes, transaction: Any) -> None:  # noqa: N802
+        """Delete an object in the transaction.
+
+        `tpc_vote` raises ConflictError if `serial` is not the object's current revision, and POSKeyError if the
+        object does not exist.
+
+        Args:
+            oid: The object id.
+            serial: The tid of the object's current revision.
+            transaction: The transaction passed to `tpc_begin`.
+
+        Raises:
+            Unsupported: A node is too old to support deletions.
+            StorageTransactionError: `transaction` is not the active transaction.
+        """
+        self._committer.require_active(transaction).delete(oid, serial)
+
+    def discard_pending(self, oids: Iterable[bytes], transaction: Any) -> None:
+        """Remove the stored records and read checks of some objects from the transaction. `take_back` is an alias.
+
+        This also works after `tpc_vote` has reported a conflict, if the transaction has not been aborted.
+
+        Args:
+            oids: The object ids.
+            transaction: The transaction passed to `tpc_begin`.
+
+        Raises:
+            StorageTransactionError: `transaction` is not the active transaction.
+        """
+        self._committer.require_active(transaction).discard(oids)
+
+    take_back = discard_pending
+
+    def checkCurrentSerialInTransaction(  # noqa: N802
+        self, oid: bytes, serial: bytes, transaction: Any
+    ) -> None:
+        """Make `tpc_vote` raise ReadConflictError unless an object's current revision is still `serial`.
+
+        Args:
+            oid: The object id.
+            serial: The tid of the revision that the transaction has read.
+            transaction: The transaction passed to `tpc_begin`.
+        """
+        self._committer.require_active(transaction).check(oid, serial)
+
+    def tpc_vote(self, transaction: Any) -> Sequence[bytes] | None:
+        """Send the transaction to the leader, which checks it for conflicts and locks its objects.
+
+        Args:
+            transaction: The transaction passed to `tpc_begin`.
+
+        Returns:
+            The oids whose conflicts were resolved, or None if there were none.
+
+        Raises:
+            ConflictError: A write conflict could not be resolved.
+            ReadConflictError: An object passed to `checkCurrentSerialInTransaction` has changed.
+            RecordTooLarge: The transaction exceeds the size limit.
+            ClientDisconnected: No leader responded within `wait_timeout`.
+            StorageBusy, StorageFull: The cluster stayed overloaded, or out of disk space, until the timeout.
+        """
+        return self._committer.vote(transaction)
+
+    def tpc_finish(self, transaction: Any, func: Callable[[bytes], object] = lambda tid: None) -> bytes:
+        """Commit a transaction after a successful `tpc_vote`.
+
+        If the application's transaction has also voted in other databases of the same cluster, the first
+        `tpc_finish` commits in all of them atomically, with one tid.
+
+        Args:
+            transaction: The transaction passed to `tpc_begin`.
+            func: Called with the new tid, before any other thread of this client can see the commit.
+
+        Returns:
+            The tid.
+
+        Raises:
+            CommitOutcomeUnknown: No node confirmed the outcome within `commit_timeout`. See `commit_outcome`.
+            ConflictError: The vote's locks were lost in a failover or expired, and the objects have changed.
+            ClientDisconnected: The commit could not be sent. Nothing was committed.
+            StorageTransactionError: `tpc_vote` has not succeeded for this transaction.
+        """
+        return self._committer.finish(transaction, func)
+
+    def commit_one_phase(
+        self, transaction: Any, func: Callable[[bytes], object] = lambda tid: None
+    ) -> tuple[bytes, Sequence[bytes]]:
+        """Commit in one phase, with a single round trip to the leader. `commit_at_once` is an alias.
+
+        Use this instead of `tpc_vote` and `tpc_finish` when no other storage is part of the transaction. If it
+        raises, call `tpc_abort`.
+
+        Args:
+            transaction: The transaction passed to `tpc_begin`.
+            func: Called with the new tid, as in `tpc_finish`.
+
+        Returns:
+            The tid, and the oids whose conflicts were resolved.
+
+        Raises:
+            ConflictError: A conflict could not be resolved. Nothing was committed.
+            CommitOutcomeUnknown: No node confirmed the outcome within `commit_timeout`.
+        """
+        return self._committer.commit_one_phase(transaction, func)
+
+    commit_at_once = commit_one_phase
+
+    def tpc_abort(self, transaction: Any) -> None:
+        """Abort `transaction` and release its locks. Does nothing if it is not the transaction being committed."""
+        self._committer.abort(transaction)
+
+    def tpc_transaction(self) -> Any:
+        """Return the transaction that is being committed, or None."""
+        return self._committer.current_transaction()
+
+    def commit_outcome(self, unknown: CommitOutcomeUnknown) -> bytes:
+        """Find out the outcome of a commit that raised CommitOutcomeUnknown.
+
+        The transaction is committed at most once. If it was not committed, this raises the errors of `tpc_finish`.
+
+        Args:
+            unknown: The exception that the commit raised.
+
+        Returns:
+            The tid of the committed transaction.
+
+        Raises:
+            CommitOutcomeUnknown: The outcome is still unknown. An unreachable cluster causes this error, not
+                ClientDisconnected.
+            ValueError: `unknown` is a pickled copy of the error of a transaction that changed several databases.
+        """
+        return self._committer.resolve_outcome(unknown)
+
+    def copyTransactionsFrom(  # noqa: N802
+        self, other: Any, verbose: object = 0, *, progress: Callable[[int, int], object] | None = None
+    ) -> None:
+        """Copy all transactions of another storage in order, with their tids, metadata and blobs.
+
+        Records are copied unchanged. The copy continues after a failover.
+
+        Args:
+            other: The source storage. It must have an `iterator` method.
+            verbose: Ignored.
+            progress: Called after each transaction with the number of transactions and bytes copied so far.
+
+        Raises:
+            StorageTransactionError: The cluster already has later transactions.
+            RecordTooLarge: A record or a transaction exceeds the size limit.
+            ClientDisconnected: No leader responded within `commit_timeout`.
+        """
+        self._committer.copy_transactions(other, progress=progress)
 
     # ---- blobs -------------------------------------------------------------------------------------------
 
@@ -537,7 +749,7 @@ class ClientStorage(
         """
         if version:
             raise POSException.Unsupported("versions")
-        active = self._require_active(transaction)
+        active = self._committer.require_active(transaction)
         with self._require_blobs().staging_file(oid, blobfilename, active):
             # ZODB's tests pass the serial as text, which other storages accept.
             serial = oldserial.encode("latin-1") if isinstance(oldserial, str) else oldserial
@@ -547,7 +759,7 @@ class ClientStorage(
         self, oid: bytes, serial: bytes, data: bytes, blobfilename: str, prev_txn: bytes | None, transaction: Any
     ) -> None:
         """Like `restore`, for a blob. The storage takes ownership of the file `blobfilename` and moves it."""
-        active = self._require_active(transaction)
+        active = self._committer.require_active(transaction)
         with self._require_blobs().staging_file(oid, blobfilename, active):
             active.restore(oid, data, prev_txn)
 
@@ -653,7 +865,7 @@ class ClientStorage(
             UndoError: The transaction cannot be undone. Nothing was changed.
             Unsupported: A node is too old to support undo.
         """
-        return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
+        return None, self._committer.require_active(transaction).undo(parse_undo_id(transaction_id), leave)
 
     def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
         """Return the record that the active transaction has stored for an object. `to_store` is an alias.
@@ -668,7 +880,7 @@ class ClientStorage(
         Raises:
             KeyError: The transaction has not stored the object.
         """
-        record = self._require_active(transaction).records[oid]
+        record = self._committer.require_active(transaction).records[oid]
         return None if record.no_data else record.data
 
     to_store = get_pending_record

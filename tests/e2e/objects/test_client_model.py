@@ -19,7 +19,7 @@ from tests.e2e.client_model import Model
 #: Besides a random sample, the default run interrupts each line of these functions, by client and outcome.
 ALWAYS_INTERRUPTED = {
     ("zodb-cluster", "commit"): ("InvalidationQueue.", "ClientStorage._subscribe_to_invalidations"),
-    ("zodb-cluster", "conflict"): ("CommitMixin.tpc_abort", "CommitMixin._end_transaction"),
+    ("zodb-cluster", "conflict"): ("Committer.abort", "Committer._end_transaction"),
     ("open-cluster", "commit"): (
         "Connection._advance",
         "Connection.open",
@@ -27,8 +27,8 @@ ALWAYS_INTERRUPTED = {
         "_InvalidationSnapshot.",
     ),
     ("open-cluster", "conflict"): (
-        "CommitMixin.tpc_abort",
-        "CommitMixin._end_transaction",
+        "Committer.abort",
+        "Committer._end_transaction",
         "InvalidationQueue.release",
     ),
     ("open-memory", "commit"): ("MemoryStorage.tpc_", "RevisionStore.add", "SnapshotManager."),
