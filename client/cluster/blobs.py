@@ -194,10 +194,10 @@ def link_or_upload(cluster: Cluster, path: Path, *, durable: bool) -> pb.Blob:
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         size = os.fstat(descriptor).st_size
-        if size >= MIN_LINK_BYTES and cluster.can_link_files:
+        if size >= MIN_LINK_BYTES and (node := cluster.local_node) is not None:
             start_writeback(descriptor)
             blob = pb.Blob(upload_id=new_upload_id(), size=size, crc32c=file_checksum(descriptor, size))
-            if cluster.link_blob_file(path, blob):
+            if node.link_blob_file(path, blob, cluster.wait_timeout):
                 cluster.metrics.count_blob_bytes("sent", size)
                 return blob
         return upload(cluster, descriptor, durable=durable)
@@ -294,7 +294,7 @@ def download(
         OSError: The file cannot be written.
     """
     keep_freed_memory()
-    if (found := cluster.blob_file(oid, serial)) is not None:
+    if (node := cluster.local_node) is not None and (found := node.blob_file(oid, serial)) is not None:
         path, *size_and_checksum = found
         sink = sink_factory(descriptor)
         sink.begin(*size_and_checksum)

@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -50,6 +50,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.tls import Access
+from raftstorage.proto.util.event_loop import InlineEventLoop
 from raftstorage.proto.util.text import sanitize_text
 from raftstorage.proto.util.tracing import get_tracer
 
@@ -58,9 +59,10 @@ from .blob_pipe import Pipe
 from .catch_up import DEFERRAL_PAUSE_SECONDS
 from .direct import DIRECT_CALLS, DirectStreamPool
 from .embedded_node import LEAVE, EmbeddedDirectory, embedded_directory
-from .embedded_transport import LocalReplicas, Revision
+from .embedded_transport import LocalReplicas
 from .invalidations import InvalidationQueue
 from .latest_tid import LATEST_TID_WAIT_SECONDS, QUERY_TIMEOUT_SECONDS, LatestTidQuery
+from .local_node import LocalNode
 from .loop import CallbackResult, LoopRef, Result, Waiter, await_in_loop, in_loop_thread, run_in_loop, shared_loop
 from .metrics import Metrics
 from .replicas import Environment, Replicas
@@ -124,16 +126,6 @@ class Cluster:
         other_access: TLS settings and credentials for `other_site`.
     """
 
-    #: Whether `link_blob_file` can succeed.
-    can_link_files = False
-    #: Whether the node runs in this process, so that `load_local` finds most objects. Such objects are not cached,
-    #: because caching them costs as much as loading them again.
-    is_in_process = False
-    #: Whether the node runs on the same host as this client.
-    is_same_host = False
-    #: Whether a vote needs a round trip to another process.
-    is_remote = True
-
     def __init__(
         self,
         addresses: str | Iterable[str],
@@ -164,6 +156,8 @@ class Cluster:
             if directory is None
             else EmbeddedDirectory(directory, self._on_node_stopped, limits, exclusive=exclusive)
         )
+        #: The node of an `EmbeddedCluster`, while it runs in this process.
+        self.local_node: LocalNode | None = None
         self.addresses, database = (
             parse_location(addresses, database)
             if self._embedded is None
@@ -255,6 +249,11 @@ class Cluster:
     def limits(self) -> pb.Welcome:
         """The latest Welcome message, which contains the cluster's size limits and feature level."""
         return self._replicas.limits
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the database is a directory on this host. Another process may own the directory."""
+        return self._embedded is not None
 
     @property
     def is_closed(self) -> bool:
@@ -373,7 +372,7 @@ class Cluster:
 
         If this is the last client of a shared directory, the context manager waits for the daemon to exit.
         """
-        if self._embedded is not None and not (self._closed or self.is_in_process):
+        if self._embedded is not None and self.local_node is None and not self._closed:
             with suppress(TimeoutError):
                 answer = self.post(self._embedded.address, LEAVE).wait(LEAVE_TIMEOUT_SECONDS)
                 if answer is not None and answer.left.ends:
@@ -386,7 +385,7 @@ class Cluster:
         Returns False, without calling `work`, if the thread is not in such a commit. This is for signal handlers,
         which cannot wait for the commit that they have interrupted.
         """
-        return False
+        return isinstance(self._loop, InlineEventLoop) and self._loop.defer_if_inline(work)
 
     def _on_node_stopped(self, error: EmbeddedError) -> None:
         """Fail all calls until a new embedded node has started. Called on the loop when the node stops."""
@@ -426,21 +425,6 @@ class Cluster:
         if event.HasField("failure"):
             raise RequestRefused(event.failure)
         return event, address
-
-    def vote_local(
-        self,
-        transaction_id: bytes,
-        body: bytes,
-        written: Mapping[bytes, bytes],
-        checked: Mapping[bytes, bytes],
-        epoch: int,
-    ) -> str:
-        """Vote on a small transaction without blobs in the calling thread, if the node is in this process.
-
-        `written` and `checked` map oids to the serials that the transaction expects. Returns the node's address,
-        or "" if the caller must send the vote with `call_leader` instead.
-        """
-        return ""
 
     def _send_inline(self, send: Send, timeout: float) -> pb.Event | None:
         """Send a request in the calling thread, and return the response.
@@ -514,32 +498,6 @@ class Cluster:
         if event.HasField("failure"):
             raise RequestRefused(event.failure)
         return event
-
-    def link_blob_file(self, path: Path, blob: pb.Blob) -> bool:
-        """Store a file as the upload `blob` by hard-linking it into an in-process node.
-
-        The file must never be modified afterwards. Returns False if the file has to be uploaded instead. Raises
-        OSError if the file cannot be accessed.
-        """
-        return False
-
-    def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
-        """Return the path, size and CRC32C of a blob that an in-process node stores as a separate file.
-
-        Returns None if the blob has to be downloaded.
-        """
-        return None
-
-    def load_local(self, oid: bytes, before: bytes) -> Revision | None:
-        """Return an object's latest revision before `before` from an in-process node.
-
-        Returns None if the caller must use `load` instead.
-        """
-        return None
-
-    def load_many_local(self, oids: Sequence[bytes], before: bytes) -> dict[bytes, tuple[bytes, bytes]]:
-        """Return the data and serial, by oid, of the objects that can be read from an in-process node."""
-        return {}
 
     def load(
         self, oid: bytes, before: bytes, at_least: bytes, unchanged_since: retry.UnchangedSince | None = None
@@ -753,7 +711,9 @@ class Cluster:
         current_epoch = invalidations.accepted_epoch
         # `InvalidationQueue.finish` or `release` ends the deferral, so only a held commit may defer.
         defers = (
-            invalidations.held is not None and self.is_remote and self.context.clock() > self._catch_up.defer_after
+            invalidations.held is not None
+            and self.local_node is None
+            and self.context.clock() > self._catch_up.defer_after
         )
         invalidations.is_deferred |= defers
         flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace, defers=defers)
@@ -795,7 +755,7 @@ class Cluster:
 
         `address` is the leader that responded, and `epoch` is the rollback epoch in which the request was sent.
         """
-        if self.is_remote:  # an in-process node has already delivered the invalidations
+        if self.local_node is None:  # an in-process node has already delivered the invalidations
             self._replicas.record_commit(committed, address, epoch)
         self.contended_commits += committed.wanted
         return committed.tid

@@ -303,7 +303,7 @@ class LocalReplicas(Replicas):
         return None if stream is None else stream.service.take_file(path)
 
     def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
-        """See `Cluster.blob_file`."""
+        """See `LocalNode.blob_file`."""
         stream = self._local_stream()
         return None if stream is None else stream.service.blob_file(oid, serial)
 

@@ -31,7 +31,7 @@ class LoadMixin:
 
     cluster: Cluster
     cache: RecordCache
-    _ahead: ReadAhead | None  # None while the node is in this process
+    _ahead: ReadAhead
     lastPack: Callable[[], bytes]  # noqa: N815
     _latest_tid: Callable[[], bytes]
 
@@ -59,11 +59,12 @@ class LoadMixin:
         cluster = self.cluster
         if cluster.invalidations.accepted_epoch:
             check_load_snapshot(cluster.invalidations, oid, tid)
-        if cluster.is_in_process and (found := cluster.load_local(oid, before)) is not None:
+        node = cluster.local_node
+        if node is not None and (found := node.load(oid, before)) is not None:
             self.cache.misses += 1
             data, serial, next_serial = found
             return data, serial, None if clamped else next_serial
-        ahead = self._ahead
+        ahead = self._ahead if node is None else None
         cached = self.cache.load_before(oid, before)
         if cached is None and ahead is not None:
             found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
@@ -159,8 +160,8 @@ class LoadMixin:
         cached = self.cache.load_serial(oid, serial)
         if cached is not None:
             return cached
-        if self.cluster.is_in_process:
-            found = self.cluster.load_local(oid, next_tid(serial))
+        if (node := self.cluster.local_node) is not None:
+            found = node.load(oid, next_tid(serial))
             if found is not None and found[1] == serial:
                 return found[0]
         at_least = min(serial, self.cluster.invalidations.last)
@@ -179,9 +180,10 @@ class LoadMixin:
             `(data, serial)` by oid, for the objects that could be read in this process. Use `loadBefore` for the
             other objects.
         """
-        if not self.cluster.is_in_process or self.cluster.invalidations.is_stale(_preceding(tid)):
+        node = self.cluster.local_node
+        if node is None or self.cluster.invalidations.is_stale(_preceding(tid)):
             return {}
-        found = self.cluster.load_many_local(oids, self._clamp_tid(tid)[0])
+        found = node.load_many(oids, self._clamp_tid(tid)[0])
         self.cache.misses += len(found)
         return found
 
@@ -194,7 +196,7 @@ class LoadMixin:
             oids: The object ids.
             tid: The exclusive upper bound for the revisions' tids.
         """
-        if self._ahead is None:
+        if self.cluster.local_node is not None:
             return
         before, _ = self._clamp_tid(tid)
         wanted = (oid for oid in oids if not self.cache.has(oid, before))

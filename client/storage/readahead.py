@@ -365,7 +365,7 @@ class ReadAhead:
             scan.latest = self._send(call, scan, yields=yields)
 
     def _is_long(self, scan: _Scan | None) -> bool:
-        return scan is not None and scan.fetched >= _LONG_SCAN_OBJECTS and self._cluster.is_same_host
+        return scan is not None and scan.fetched >= _LONG_SCAN_OBJECTS and self._cluster.is_embedded
 
     def _next_oids(self, scan: _Scan, limit: int) -> list[bytes]:
         """Return up to `limit` oids for the scan's next batch."""

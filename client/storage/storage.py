@@ -141,7 +141,7 @@ class ClientStorage(
     _packer: Packer = deferred_attribute()
     _history: HistoryReader = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
-    _ahead: ReadAhead | None = deferred_attribute()
+    _ahead: ReadAhead = deferred_attribute()
     _blobs: BlobTransfer = deferred_attribute()  # only set if there is a blob_dir
 
     def __init__(
@@ -277,12 +277,6 @@ class ClientStorage(
             self._committer.read_only_reason = ("this client does not have the writer role",)
         if blobs is not None:
             self._blobs = blobs
-        if isinstance(cluster, EmbeddedCluster):
-
-            def moved(here: bool) -> None:
-                self._ahead = None if here else ahead
-
-            cluster.watch_ownership(moved)
 
     def detach_after_fork(self) -> None:
         """Stop using the parent process's resources. `strand` is an alias.

@@ -21,6 +21,7 @@ from raftstorage.proto.tids import Z64
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
 from ..cluster.joint import Participant, ParticipantFailed, commit_jointly, unknown_outcome
+from ..cluster.local_node import LocalNode
 from ..zodb import POSException
 from ..zodb.pickles import dumps
 from .blob_staging import PendingBlobs
@@ -260,7 +261,7 @@ class ActiveTransaction:
 
         Falls back to a separate vote after a conflict.
         """
-        if self.storage.cluster.is_remote:
+        if self.storage.cluster.local_node is None:
             try:
                 return VotedTransaction(self, self.build_body(), "", []).finish(callback), list(self._resolved)
             except POSException.ConflictError as error:
@@ -304,7 +305,8 @@ class ActiveTransaction:
         for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             body = self.build_body()
             self._vote_sent = True
-            if cluster.is_in_process and isinstance(body, bytes) and (address := self._vote_local(body)):
+            node = cluster.local_node
+            if node is not None and isinstance(body, bytes) and (address := self._vote_local(node, body)):
                 return body, (), address
             try:
                 event, address = (cluster.tracing or cluster).call_leader(
@@ -318,7 +320,7 @@ class ActiveTransaction:
                 return body, event.vote.conflicts, address
         raise AssertionError("unreachable: the last attempt returns or raises")
 
-    def _vote_local(self, body: bytes) -> str:
+    def _vote_local(self, node: LocalNode, body: bytes) -> str:
         """Vote directly on an in-process node, and return its address.
 
         This works only for transactions that just store new revisions. Returns "" if the vote must be sent as a
@@ -335,7 +337,10 @@ class ActiveTransaction:
         checked = (
             {oid: serial for oid, serial in self._checks.items() if oid not in written} if self._checks else {}
         )
-        return cluster.vote_local(self.transaction_id, body, written, checked, self.epoch)
+        is_current = self.epoch == cluster.invalidations.accepted_epoch
+        return (
+            cluster.addresses[0] if is_current and node.vote(self.transaction_id, body, written, checked) else ""
+        )
 
     def prepare_retry(self, error: ClusterError) -> bool:
         """Return whether a rebuilt body might be accepted after `error`, and if so prepare for rebuilding it.
@@ -504,7 +509,7 @@ class VotedTransaction:
             invalidations.release()
             raise
         # spooled records would flood the cache
-        caches = type(records) is dict and not storage.cluster.is_in_process
+        caches = type(records) is dict and storage.cluster.local_node is None
         for record in records.values() if caches else ():
             if not record.no_data:
                 storage.cache.store(record.oid, record.data, tid, None, tid)

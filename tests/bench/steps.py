@@ -20,7 +20,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.direct import DirectStream
-from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.cluster.local_node import LocalNode
 from raftstorage.client.storage.tpc import ActiveTransaction
 from raftstorage.node.engine.batch import WriteBatch
 from raftstorage.node.engine.databases import Databases
@@ -132,7 +132,7 @@ def measure_embedded(count: int, directory: str) -> None:
 def main(count: int = 800, directory: Path = Path()) -> None:
     stamp(DirectStream, "call", "calls")
     stamp(ActiveTransaction, "vote", "votes")
-    stamp(EmbeddedCluster, "_call_node", "finishes")
+    stamp(LocalNode, "_call", "finishes")
     with tempfile.TemporaryDirectory(dir=directory) as temp_dir:
         measure_cluster(count, f"{temp_dir}/nodes")
         measure_embedded(count, f"{temp_dir}/embedded")

@@ -38,7 +38,7 @@ def open_storage(disk_directory: Path, path: Path) -> Iterator[Callable[..., Any
     def open_one(**arguments: Any) -> Any:
         arguments = {"name": "database", "cache_path": path, **arguments}
         storage = ClientStorage(f"embedded:{disk_directory}/{arguments.pop('name')}", **arguments)
-        storage.cluster.is_in_process = False  # records from an in-process node would not be cached
+        storage.cluster.local_node = None  # records from an in-process node would not be cached
         opened.append(storage)
         return storage
 

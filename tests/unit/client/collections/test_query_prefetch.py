@@ -45,13 +45,13 @@ def connection(db: Any) -> Iterator[Any]:
 def read_alone(db: Any, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Collect the oids of the records that are read individually."""
     oids: list[bytes] = []
-    load = db.storage.cluster.load_local
+    load = db.storage.cluster.local_node.load
 
     def record_load(oid: bytes, before: bytes) -> Any:
         oids.append(oid)
         return load(oid, before)
 
-    monkeypatch.setattr(db.storage.cluster, "load_local", record_load)
+    monkeypatch.setattr(db.storage.cluster.local_node, "load", record_load)
     return oids
 
 

@@ -44,7 +44,7 @@ class FlakyLoads:
         self._chance = chance
         self._load = storage.cluster.load
         storage.cluster.load = self.load  # type: ignore[method-assign]
-        storage.cluster.load_local = lambda oid, before: None  # type: ignore[method-assign]
+        storage.cluster.local_node.load = lambda oid, before: None  # type: ignore[method-assign]
 
     def load(self, *arguments: Any) -> Any:
         if self.failing and self._chance.random() < self.failing:

@@ -175,7 +175,7 @@ def same_host_db(open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatc
     """A database with a BTree of LONG values, whose nodes are treated as being on the same host."""
     with open_db().transaction() as connection:
         connection.root()["tree"] = OOBTree({number: Value(number) for number in range(LONG)})
-    monkeypatch.setattr(Cluster, "is_same_host", True)
+    monkeypatch.setattr(Cluster, "is_embedded", True)
     return open_db()
 
 

@@ -74,7 +74,7 @@ def main() -> None:
             case ["names"]:
                 print(*db.run(lambda connection: sorted(connection.root)), flush=True)
             case ["here"]:
-                print(db.storage.cluster.is_in_process, flush=True)
+                print(db.storage.cluster.local_node is not None, flush=True)
             case ["timers"]:
                 print(run_in_loop(_timers), flush=True)
             case ["close"]:

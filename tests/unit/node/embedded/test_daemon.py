@@ -46,7 +46,7 @@ def test_processes_share_a_directory_and_survive_a_killed_daemon(db_address: str
         with db.transaction() as connection:
             connection.root["mine"] = mine = Count()
         assert other.ask("count theirs") == "1"  # served by this process
-        wait_for(lambda: not db.storage.cluster.is_in_process, "a daemon to take over the directory")
+        wait_for(lambda: db.storage.cluster.local_node is None, "a daemon to take over the directory")
         wait_for(
             lambda: "raftstorage clients --addresses embedded:" in describe_process(owner(db_address)),
             "the daemon's description to show its address",
@@ -149,7 +149,7 @@ def test_without_socket_support_the_second_process_gets_advice(db_address: str, 
 def test_a_deleted_shared_directory_is_reported_immediately(db_address: str, wait_for: Wait) -> None:
     with open_database(db_address) as db, sharing(db_address) as other:
         assert other.ask("count n") == "1"
-        wait_for(lambda: not db.storage.cluster.is_in_process, "a daemon to take over the directory")
+        wait_for(lambda: db.storage.cluster.local_node is None, "a daemon to take over the directory")
         while directory(db_address).exists():  # a node may create a file meanwhile
             shutil.rmtree(directory(db_address), ignore_errors=True)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.blobs import download
-from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.cluster.local_node import LocalNode
 from raftstorage.client.errors import BlobDamaged
 from raftstorage.node.datadir import startup
 from raftstorage.node.datadir.identity import NodeDirectory
@@ -86,14 +86,14 @@ def test_each_crash_leaves_all_or_nothing(
         crash("linked")
         return done
 
-    def put(self: EmbeddedCluster, path: Path, blob: Any) -> bool:
-        done = put_file(self, path, blob)
+    def put(self: LocalNode, path: Path, blob: Any, timeout: float) -> bool:
+        done = put_file(self, path, blob, timeout)
         crash("uploaded")
         return done
 
-    link_file, put_file = LinkedBlobFiles.link_file, EmbeddedCluster.link_blob_file
+    link_file, put_file = LinkedBlobFiles.link_file, LocalNode.link_blob_file
     monkeypatch.setattr(LinkedBlobFiles, "link_file", link)
-    monkeypatch.setattr(EmbeddedCluster, "link_blob_file", put)
+    monkeypatch.setattr(LocalNode, "link_blob_file", put)
     storage = ClientStorage(db_address, blob_dir=disk_directory / "blobs")
     oid, tid = store(storage, disk_directory / "file", voted=lambda: crash("voted"))
     crash("committed")
