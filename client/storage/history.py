@@ -19,8 +19,6 @@ from ..zodb.pickles import loads
 from .errors import zodb_errors
 from .snapshot_reader import MAX_HISTORY_SIZE, fill_large_records, transaction_pages
 
-MAX_TID = b"\x7f" + b"\xff" * 7
-
 #: Maximum size of a page of current records. A node needs about 0.1 s to find 3,000 small records, and it must
 #: respond in time even on a busy machine.
 RECORDS_PAGE_BYTES = 1 << 18

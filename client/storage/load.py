@@ -15,48 +15,41 @@ from ..cluster import Call, Cluster
 from ..zodb import POSException
 from .errors import PackedAway, to_zodb_error, zodb_errors
 from .guards import check_load_snapshot, veto_zodb_commit
-from .history import MAX_TID
 from .readahead import ReadAhead
 from .snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
+
+MAX_TID = b"\x7f" + b"\xff" * 7
 
 #: `previous_tid`, memoized because all loads of a transaction use the same tid.
 _preceding = lru_cache(128)(previous_tid)
 
 
-class LoadMixin:
-    """The load methods of `ClientStorage`.
+class Loader:
+    """Loads revisions from an in-process node, the cache, the read-ahead buffers or a replica, in that order.
 
-    `cache` receives every invalidation in tid order, before `lastTransaction()` returns that tid.
+    `cache` receives every invalidation in tid order, before `latest_tid` returns that tid.
     """
 
-    cluster: Cluster
-    cache: RecordCache
-    _ahead: ReadAhead
-    lastPack: Callable[[], bytes]  # noqa: N815
-    _latest_tid: Callable[[], bytes]
+    def __init__(
+        self,
+        cluster: Cluster,
+        cache: RecordCache,
+        max_read_ahead: int,
+        latest_tid: Callable[[], bytes],
+        last_pack: Callable[[], bytes],
+    ) -> None:
+        self.cluster = cluster
+        self.cache = cache
+        self.read_ahead = ReadAhead(cluster, cache, max_read_ahead)
+        self._latest_tid = latest_tid
+        self._last_pack = last_pack
 
-    def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
-        """Load an object's latest revision before `tid`.
-
-        Revisions after `lastTransaction()` are ignored, because their invalidations have not been delivered yet.
-
-        Args:
-            oid: The object id.
-            tid: The exclusive upper bound for the revision's tid.
-
-        Returns:
-            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. Returns None if
-            the object was created later or a pack has removed the revision; a ZODB connection then raises
-            ReadConflictError.
-
-        Raises:
-            POSKeyError: The object does not exist, or it is the root and was created later.
-            PackedAway: A pack has removed the revision, and the object has been deleted.
-            ReadConflictError: A rollback of the cluster has discarded the snapshot.
-            ClientDisconnected: No suitable replica responded within `wait_timeout`.
-        """
-        before, clamped = self._clamp_tid(tid)
+    def load_before(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:
+        """Load an object's latest revision before `tid`."""
         cluster = self.cluster
+        before, clamped = tid, False
+        if _preceding(tid) > cluster.invalidations.last:
+            before, clamped = self._clamp_tid(tid)
         if cluster.invalidations.accepted_epoch:
             check_load_snapshot(cluster.invalidations, oid, tid)
         node = cluster.local_node
@@ -64,7 +57,7 @@ class LoadMixin:
             self.cache.misses += 1
             data, serial, next_serial = found
             return data, serial, None if clamped else next_serial
-        ahead = self._ahead if node is None else None
+        ahead = self.read_ahead if node is None else None
         cached = self.cache.load_before(oid, before)
         if cached is None and ahead is not None:
             found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
@@ -140,23 +133,8 @@ class LoadMixin:
                 return next_tid(last), True
         return tid, False
 
-    def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
-        """Return `(data, serial)` of an object's current revision. `version` is ignored.
-
-        Raises:
-            POSKeyError: The object does not exist.
-        """
-        found = self.loadBefore(oid, b"\x7f" + b"\xff" * 7)
-        if found is None:
-            raise POSException.POSKeyError(oid)
-        return found[:2]
-
-    def getTid(self, oid: bytes) -> bytes:  # noqa: N802
-        """Return the tid of an object's current revision. Raises POSKeyError if the object does not exist."""
-        return self.load(oid)[1]
-
-    def loadSerial(self, oid: bytes, serial: bytes) -> bytes:  # noqa: N802
-        """Return the data that transaction `serial` wrote for an object. Raises POSKeyError if there is none."""
+    def load_serial(self, oid: bytes, serial: bytes) -> bytes:
+        """Return the data that transaction `serial` wrote for an object."""
         cached = self.cache.load_serial(oid, serial)
         if cached is not None:
             return cached
@@ -170,16 +148,7 @@ class LoadMixin:
             return self.cluster.read(call, at_least).record.data
 
     def load_many_local(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
-        """Load many objects in one call from an in-process node. `load_all_here` is an alias.
-
-        Args:
-            oids: The object ids.
-            tid: The exclusive upper bound for the revisions' tids.
-
-        Returns:
-            `(data, serial)` by oid, for the objects that could be read in this process. Use `loadBefore` for the
-            other objects.
-        """
+        """Load many objects in one call from an in-process node."""
         node = self.cluster.local_node
         if node is None or self.cluster.invalidations.is_stale(_preceding(tid)):
             return {}
@@ -187,40 +156,20 @@ class LoadMixin:
         self.cache.misses += len(found)
         return found
 
-    load_all_here = load_many_local
-
     def prefetch(self, oids: Iterable[bytes], tid: bytes) -> None:
-        """Start loading objects into the cache, without waiting. Errors are ignored until an object is loaded.
-
-        Args:
-            oids: The object ids.
-            tid: The exclusive upper bound for the revisions' tids.
-        """
+        """Start loading objects into the cache, without waiting."""
         if self.cluster.local_node is not None:
             return
         before, _ = self._clamp_tid(tid)
         wanted = (oid for oid in oids if not self.cache.has(oid, before))
         while batch := list(islice(wanted, MAX_LOAD_MANY_OIDS)):
-            self._ahead.prefetch(batch, before)
+            self.read_ahead.prefetch(batch, before)
 
-    def loadAt(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:  # noqa: N802
-        """Return an object's state as of a transaction, as proposed in ZODB#323.
-
-        Args:
-            oid: The object id.
-            at: The tid of the last transaction to include.
-
-        Returns:
-            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. For a deleted
-            object, `data` is None and `serial` is the deletion's tid. For an object that did not exist, `data` is
-            None and `serial` is zeros; POSKeyError is not raised.
-
-        Raises:
-            ReadConflictError: A pack has removed the revision.
-        """
+    def load_at(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:
+        """Return an object's state as of a transaction, as proposed in ZODB#323."""
         before = next_tid(min(at, MAX_TID))
         try:
-            found = self.loadBefore(oid, before)
+            found = self.load_before(oid, before)
         except PackedAway:
             raise
         except POSException.POSKeyError:
@@ -228,7 +177,7 @@ class LoadMixin:
             return None, gone.serial or Z64, None
         if found is not None:
             return found
-        if at < self.lastPack():
+        if at < self._last_pack():
             raise POSException.ReadConflictError("the requested revision was packed away", oid=oid)
         return None, Z64, None
 

@@ -1,6 +1,9 @@
 """`ClientStorage`, the ZODB storage for a cluster or an embedded database.
 
 Use `ZODB.DB(ClientStorage("a:7441,b:7441,c:7441"))` or `ZODB.DB(ClientStorage("embedded:./data"))`.
+
+This module has the public methods. `Loader`, `Committer`, `BlobTransfer`, `HistoryReader` and `Packer`
+do the work.
 """
 
 from __future__ import annotations
@@ -44,12 +47,12 @@ from .lifecycle import (
     register_detach_after_fork,
     take_deferred_attributes,
 )
-from .load import LoadMixin
+from .load import MAX_TID, Loader
 from .multidb import LIST_REFERENCE_OPCODES, mark_referenced_databases
 from .oids import OidAllocator
 from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
-from .readahead import MAX_BATCH_OBJECTS, ReadAhead
+from .readahead import MAX_BATCH_OBJECTS
 from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
 
 #: The environment variable that sets the default `zone`.
@@ -66,10 +69,7 @@ ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
     interfaces.IExternalGC,
     interfaces.IPrefetchStorage,
 )
-class ClientStorage(
-    LoadMixin,
-    ConflictResolvingStorage,
-):
+class ClientStorage(ConflictResolvingStorage):
     """A thread-safe ZODB storage that keeps its data in a cluster or in an embedded database.
 
     After `os.fork()`, only the parent can use the storage. In the child, every call except `close` raises
@@ -140,8 +140,8 @@ class ClientStorage(
     _opened: CachedCluster = deferred_attribute()
     _packer: Packer = deferred_attribute()
     _history: HistoryReader = deferred_attribute()
+    _loader: Loader = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
-    _ahead: ReadAhead = deferred_attribute()
     _blobs: BlobTransfer = deferred_attribute()  # only set if there is a blob_dir
 
     def __init__(
@@ -267,10 +267,10 @@ class ClientStorage(
         cluster, cache, _ = opened
         oids = OidAllocator(cluster)
         self._subscribe_to_invalidations(cluster.invalidations, cache, oids)
-        self._ahead = ahead = ReadAhead(cluster, cache, self._max_read_ahead)
-        cluster.metrics.watch_cache(ahead.stats)
         self._packer = Packer(cluster, cache, self._name, self._committer.require_writable)
         self._history = HistoryReader(cluster, self.lastTransaction)
+        self._loader = Loader(cluster, cache, self._max_read_ahead, self._latest_tid, self.lastPack)
+        cluster.metrics.watch_cache(self._loader.read_ahead.stats)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
             self._committer.is_read_only = True
@@ -353,7 +353,7 @@ class ClientStorage(
         super().registerDB(wrapper)
         self._wrapper = wrapper
 
-    # ---- reading ---------------------------------------------------------------------------------------
+    # ---- snapshots -------------------------------------------------------------------------------------
 
     def lastTransaction(self) -> bytes:  # noqa: N802
         """Return the tid of the latest transaction whose invalidations this client has delivered.
@@ -454,6 +454,90 @@ class ClientStorage(
         return self.cluster.contended_commits
 
     wanted = contended_commits
+
+    # ---- loading -----------------------------------------------------------------------------------------
+
+    def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
+        """Load an object's latest revision before `tid`.
+
+        Revisions after `lastTransaction()` are ignored, because their invalidations have not been delivered yet.
+
+        Args:
+            oid: The object id.
+            tid: The exclusive upper bound for the revision's tid.
+
+        Returns:
+            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. Returns None if
+            the object was created later or a pack has removed the revision; a ZODB connection then raises
+            ReadConflictError.
+
+        Raises:
+            POSKeyError: The object does not exist, or it is the root and was created later.
+            PackedAway: A pack has removed the revision, and the object has been deleted.
+            ReadConflictError: A rollback of the cluster has discarded the snapshot.
+            ClientDisconnected: No suitable replica responded within `wait_timeout`.
+        """
+        return self._loader.load_before(oid, tid)
+
+    def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
+        """Return `(data, serial)` of an object's current revision. `version` is ignored.
+
+        Raises:
+            POSKeyError: The object does not exist.
+        """
+        found = self.loadBefore(oid, MAX_TID)
+        if found is None:
+            raise POSException.POSKeyError(oid)
+        return found[:2]
+
+    def getTid(self, oid: bytes) -> bytes:  # noqa: N802
+        """Return the tid of an object's current revision. Raises POSKeyError if the object does not exist."""
+        return self.load(oid)[1]
+
+    def loadSerial(self, oid: bytes, serial: bytes) -> bytes:  # noqa: N802
+        """Return the data that transaction `serial` wrote for an object. Raises POSKeyError if there is none."""
+        return self._loader.load_serial(oid, serial)
+
+    def loadAt(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:  # noqa: N802
+        """Return an object's state as of a transaction, as proposed in ZODB#323.
+
+        Args:
+            oid: The object id.
+            at: The tid of the last transaction to include.
+
+        Returns:
+            `(data, serial, next_serial)`, where `next_serial` is None for the current revision. For a deleted
+            object, `data` is None and `serial` is the deletion's tid. For an object that did not exist, `data` is
+            None and `serial` is zeros; POSKeyError is not raised.
+
+        Raises:
+            ReadConflictError: A pack has removed the revision.
+        """
+        return self._loader.load_at(oid, at)
+
+    def load_many_local(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """Load many objects in one call from an in-process node. `load_all_here` is an alias.
+
+        Args:
+            oids: The object ids.
+            tid: The exclusive upper bound for the revisions' tids.
+
+        Returns:
+            `(data, serial)` by oid, for the objects that could be read in this process. Use `loadBefore` for the
+            other objects.
+        """
+        return self._loader.load_many_local(oids, tid)
+
+    load_all_here = load_many_local
+
+    def prefetch(self, oids: Iterable[bytes], tid: bytes) -> None:
+        """Start loading objects into the cache, without waiting. Errors are ignored until an object is loaded.
+
+        Args:
+            oids: The object ids.
+            tid: The exclusive upper bound for the revisions' tids.
+        """
+        self._loader.prefetch(oids, tid)
 
     # ---- committing --------------------------------------------------------------------------------------
 

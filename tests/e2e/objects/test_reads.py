@@ -115,7 +115,7 @@ def test_lagging_last_replica_serves_unchanged_objects(
     )
 
     reader.prefetch(others, next_tid(new))
-    assert not reader._ahead.expected, "loads would wait for a prefetch that no node can answer"
+    assert not reader._loader.read_ahead.expected, "loads would wait for a prefetch that no node can answer"
     assert [reader.load(oid) for oid in others] == [(b"old", old)] * 4
     assert reader.loadBefore(changed, next_tid(old))[:2] == (b"old", old)
     with pytest.raises(ClientDisconnected, match=f"has not applied transaction {new.hex()}"):

@@ -88,7 +88,7 @@ def test_scan_takes_few_round_trips(
         assert numbers(values if name == "list" else values.values()) == list(range(VALUES))
     served_calls = served(filled)
     assert served_calls["load_before"] + served_calls["load_many"] <= round_trips
-    stats = db.storage._ahead.stats()
+    stats = db.storage._loader.read_ahead.stats()
     assert stats.brought_used > VALUES * 0.9 and stats.brought < VALUES * 1.5
 
 
@@ -124,7 +124,7 @@ def test_objects_referenced_by_each_value_are_fetched_with_it(
             assert value.owner.number == -value.number
     served_calls = served(filled)
     assert served_calls["load_before"] + served_calls["load_many"] <= 20
-    assert db.storage._ahead.stats().brought < 3 * VALUES
+    assert db.storage._loader.read_ahead.stats().brought < 3 * VALUES
 
 
 def test_next_batch_is_requested_while_the_application_computes(
@@ -132,7 +132,7 @@ def test_next_batch_is_requested_while_the_application_computes(
 ) -> None:
     """A CPU-bound application holds the GIL, which the client's loop needs to send the request."""
     db = open_db()
-    ahead, sent, send = db.storage._ahead, Counter[str](), Connection.send
+    ahead, sent, send = db.storage._loader.read_ahead, Counter[str](), Connection.send
 
     def counted(self: Connection, call: Any, callback: Any) -> Any:
         sent[call.kind] += 1
@@ -164,7 +164,7 @@ def test_long_scan_reaches_the_maximum_batch_size(
     db = open_db(**options)
     with db.transaction() as connection:
         assert numbers(connection.root()["list"]) == list(range(4000))
-    assert max(len(batch.requested) for batch in db.storage._ahead._batches) == MAX_LOAD_MANY_OIDS
+    assert max(len(batch.requested) for batch in db.storage._loader.read_ahead._batches) == MAX_LOAD_MANY_OIDS
 
 
 LONG = 6000
@@ -189,8 +189,8 @@ def test_long_same_host_scan_is_cached_when_repeated(filled: Any, same_host_db: 
 
     assert walk() < 0.7 * LONG
     assert served(filled)["load_before"] + served(filled)["load_many"] < 40
-    assert LONG * 0.99 < same_host_db.storage._ahead.stats().brought_used < LONG * 1.1
-    same_host_db.storage._ahead.scan_buffers = ()  # as if later batches had evicted the buffers
+    assert LONG * 0.99 < same_host_db.storage._loader.read_ahead.stats().brought_used < LONG * 1.1
+    same_host_db.storage._loader.read_ahead.scan_buffers = ()  # as if later batches had evicted the buffers
     assert walk() > 0.9 * LONG
 
 
@@ -222,15 +222,15 @@ def test_buffered_record_is_used_only_while_it_is_valid(
         assert numbers(connection.root()["tree"].values()) == list(range(LONG))
         oid, serial = (value := connection.root()["tree"][LONG - 100])._p_oid, value._p_serial
     assert not storage.cache.has(oid, next_tid(then))
-    assert storage._ahead.load_buffered(oid, next_tid(then))[1:] == (serial, None)
-    assert storage._ahead.load_buffered(oid, serial) is None, (
+    assert storage._loader.read_ahead.load_buffered(oid, next_tid(then))[1:] == (serial, None)
+    assert storage._loader.read_ahead.load_buffered(oid, serial) is None, (
         "a revision newer than the snapshot must not be returned"
     )
     if how == "set back":
         run_in_loop(
             lambda: storage.cluster.invalidations.record_rollback(serial)
         )  # the object may have changed in the new timeline
-        assert storage._ahead.load_buffered(oid, next_tid(then)) is None
+        assert storage._loader.read_ahead.load_buffered(oid, next_tid(then)) is None
         return
     writer = open_db()
     with writer.transaction() as connection:
@@ -249,9 +249,9 @@ def test_late_batch_is_waited_for_only_once(
     with db.transaction() as connection:
         values = list(connection.root()["list"])
         connection.prefetch(values)
-        assert len(db.storage._ahead.expected) == VALUES
+        assert len(db.storage._loader.read_ahead.expected) == VALUES
         assert values[0].number == 0
-        assert not db.storage._ahead.expected
+        assert not db.storage._loader.read_ahead.expected
 
 
 def test_read_ahead_can_be_disabled(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
@@ -265,7 +265,7 @@ def test_random_access_fetches_few_extra_records(filled: Any, open_db: Callable[
     with db.transaction() as connection:
         values = random.Random(1).sample(list(connection.root()["list"]), 60)
         assert len(set(numbers(values))) == 60
-    stats = db.storage._ahead.stats()
+    stats = db.storage._loader.read_ahead.stats()
     assert stats.brought - stats.brought_used < 60
 
 
@@ -280,7 +280,7 @@ def test_invalidation_that_overtakes_a_batch_wins(filled: Any, open_db: Callable
     manager = transaction.TransactionManager()
     values = reader.open(manager).root()["list"]
     assert numbers(values[:20]) == list(range(20))
-    ahead = reader.storage._ahead
+    ahead = reader.storage._loader.read_ahead
     with writer.transaction() as connection:
         for value in connection.root()["list"]:
             value.number += 1000
@@ -413,7 +413,7 @@ def test_closed_storage_raises_and_does_not_block_other_storages(
 
 def test_large_records_are_not_kept_alive(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
     """Otherwise each thread of a server would hold its latest records in memory, in addition to the cache."""
-    ahead = open_db().storage._ahead
+    ahead = open_db().storage._loader.read_ahead
     reference = b"C\x08" + bytes(8)
     ahead.on_load(reference + bytes(1 << 20))
     ahead.on_load(reference)
