@@ -21,7 +21,6 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client.cluster.embedded import EmbeddedCluster
 from raftstorage.client.cluster.embedded_node import embedded_directory
 from raftstorage.client.cluster.gc_marker import resolve_mark_conflict
-from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -49,6 +48,7 @@ from .lifecycle import (
 )
 from .load import MAX_TID, Loader
 from .multidb import LIST_REFERENCE_OPCODES, mark_referenced_databases
+from .notifier import Notifier
 from .oids import OidAllocator
 from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
@@ -231,7 +231,7 @@ class ClientStorage(ConflictResolvingStorage):
         # reads.
         is_fresh = kind is not Cluster and consistency != "snapshot"
         self._consistency = "linearizable" if is_fresh else consistency or "snapshot"
-        self._wrapper: Any = None
+        self._notifier = Notifier(self)
         self._lock = threading.RLock()  # not used here, but DemoStorage uses its underlying storage's `_lock`
         open_blobs = None
         if blob_dir is not None:
@@ -266,7 +266,7 @@ class ClientStorage(ConflictResolvingStorage):
         """
         cluster, cache, _ = opened
         oids = OidAllocator(cluster)
-        self._subscribe_to_invalidations(cluster.invalidations, cache, oids)
+        self._notifier.subscribe(cluster.invalidations, cache, oids)
         self._packer = Packer(cluster, cache, self._name, self._committer.require_writable)
         self._history = HistoryReader(cluster, self.lastTransaction)
         self._loader = Loader(cluster, cache, self._max_read_ahead, self._latest_tid, self.lastPack)
@@ -351,7 +351,7 @@ class ClientStorage(ConflictResolvingStorage):
         """
         self._committer.register_database(wrapper)
         super().registerDB(wrapper)
-        self._wrapper = wrapper
+        self._notifier.wrapper = wrapper
 
     # ---- snapshots -------------------------------------------------------------------------------------
 
@@ -1036,7 +1036,7 @@ class ClientStorage(ConflictResolvingStorage):
         """Return the tid that the database was last packed to, or zeros if it was never packed (ZODB#322)."""
         return self._packer.last_pack()
 
-    # ---- conflicts and invalidations -------------------------------------------------------------------
+    # ---- conflicts -------------------------------------------------------------------------------------
 
     def tryToResolveConflict(  # noqa: N802
         self,
@@ -1070,54 +1070,7 @@ class ClientStorage(ConflictResolvingStorage):
                 marked = resolve_mark_conflict(self.loadSerial(oid, oldSerial), committedData, newpickle)
                 if marked is not None:
                     return marked
-        resolve = getattr(self._wrapper, "resolve_conflict", None)
+        resolve = getattr(self._notifier.wrapper, "resolve_conflict", None)
         if resolve is not None:
             return bytes(resolve(self, oid, committedSerial, oldSerial, newpickle, committedData))
         return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
-
-    def _subscribe_to_invalidations(
-        self, invalidations: InvalidationQueue, cache: RecordCache, oids: OidAllocator
-    ) -> None:
-        """Install the invalidation callbacks. The cache is notified first, and then the registered database."""
-        notify_cache = invalidations.on_change
-
-        def changed(tid: bytes, changed_oids: Sequence[bytes]) -> None:
-            # A changed oid may lie in the part of this client's oid range that is not allocated yet.
-            if max(changed_oids, default=b"") >= oids.next.to_bytes(8):
-                oids.skip_restored(changed_oids)
-            notify_cache(tid, changed_oids)
-
-        def drop_loaded() -> None:
-            forget = getattr(self._wrapper, "invalidateCache", None)
-            if forget is not None:
-                self._call_wrapper(forget)
-
-        def missed() -> None:
-            cache.handle_missed_invalidations()
-            drop_loaded()
-
-        def set_back(tid: bytes) -> None:
-            cache.roll_back(tid)
-            oids.discard_range()
-            drop_loaded()
-            # Notify the database of `tid`, because it starts new snapshots at the last tid that it was notified
-            # of.
-            notify_database(tid, ())
-
-        def notify_database(tid: bytes, changed_oids: Sequence[bytes]) -> None:
-            if self._wrapper is not None:
-                # a ZEO server pickles the list
-                self._call_wrapper(self._wrapper.invalidate, tid, list(changed_oids))
-
-        with invalidations.lock:
-            invalidations.on_change, invalidations.on_missed, invalidations.sink = changed, missed, notify_database
-            invalidations.on_rollback = set_back
-
-    def _call_wrapper(self, method: Callable[..., object], *args: object) -> None:
-        try:
-            method(*args)
-        except AttributeError as error:
-            # A wrapper such as zc.zlibstorage that has no database yet forwards the lookup of `db` to this
-            # storage.
-            if error.name != "db" or error.obj not in (self, self._wrapper):
-                raise

@@ -18,7 +18,7 @@ from tests.e2e.client_model import Model
 
 #: Besides a random sample, the default run interrupts each line of these functions, by client and outcome.
 ALWAYS_INTERRUPTED = {
-    ("zodb-cluster", "commit"): ("InvalidationQueue.", "ClientStorage._subscribe_to_invalidations"),
+    ("zodb-cluster", "commit"): ("InvalidationQueue.", "Notifier.subscribe"),
     ("zodb-cluster", "conflict"): ("Committer.abort", "Committer._end_transaction"),
     ("open-cluster", "commit"): (
         "Connection._advance",
