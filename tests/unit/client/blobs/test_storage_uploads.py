@@ -261,7 +261,7 @@ def test_a_file_truncated_during_upload_raises(
 def test_a_file_that_cannot_be_published_is_downloaded_later(
     storage: ClientStorage, source: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    directory = storage._require_directory()
+    directory = storage._blobs.directory
 
     def fail(*args: object) -> None:
         raise OSError("the disk is gone")
