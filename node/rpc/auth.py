@@ -135,6 +135,7 @@ class Authorizer:
             has = ", ".join(sorted(caller.roles)) or "none"
             await self._refuse(call, f"{method} requires the role {needed or '?'}, but {caller} has {has}")
         CALLER.set(caller)
+        call.tenant = scopes_of(caller.roles) if caller.is_scoped else None
         plain = () if caller.name else ((_caller_kind(method), _host(call)),)
         self.plaintext_calls.update(plain)
         try:

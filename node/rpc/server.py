@@ -22,6 +22,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 from raftstorage.node.options import split_address
+from raftstorage.node.rpc.limits import UNAUTHENTICATED, Tenant, TenantLimiter
 from raftstorage.proto.transport.calls import (
     EOF,
     Call,
@@ -32,7 +33,7 @@ from raftstorage.proto.transport.calls import (
     status_to_trailers,
 )
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES, UNIX_PREFIX
-from raftstorage.proto.transport.http2 import STREAM_RESET, Headers, Http2Connection, Stream
+from raftstorage.proto.transport.http2 import ENHANCE_YOUR_CALM, STREAM_RESET, Headers, Http2Connection, Stream
 from raftstorage.proto.transport.sockets import unix_socket
 from raftstorage.proto.transport.tls import GUEST_NAME
 
@@ -44,7 +45,7 @@ TLS_HELLO = b"\x16"
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 #: Length of the listen queue.
 BACKLOG = 1024
-#: At the connection limit, a connection that has had no call for this long may be closed to admit a new one.
+#: At the connection limit, a connection that is this old and has no call may be closed to admit a new one.
 IDLE_SECONDS = 10.0
 #: Delay before accepting connections again after `accept` has failed.
 ACCEPT_RETRY_SECONDS = 0.1
@@ -82,7 +83,29 @@ class ServerCall(Call):
         self.headers = headers
         self.task: asyncio.Task[None] | None = None
         self.aborted: CallStatus | None = None
+        #: Set by the guard if the caller has only scoped roles.
+        self.tenant: Tenant | None = None
+        #: True while the call's handler runs.
+        self.is_served = False
         self._peer = peer
+
+    def buffered_bytes(self) -> int:
+        """Return the size of the messages that are incomplete, unread, or being handled."""
+        return self.stream.partial_bytes + self._unread_bytes + len(self._message_future.data or b"")
+
+    def discard_input(self) -> None:
+        """Free the buffered messages, and ignore later messages."""
+        self.stream.discard_input()
+        self._inbox.clear()
+        self._unread_bytes, self._message_future.data = 0, None
+
+    def reset(self, reason: str) -> None:
+        """End the call immediately. The caller gets RESOURCE_EXHAUSTED."""
+        log.info("reset a call from %s: %s", self._peer, reason)
+        self.discard_input()
+        self.connection.http2.reset(self.stream, ENHANCE_YOUR_CALM)
+        self.connection.flush()
+        self.on_stream_event(STREAM_RESET, (ENHANCE_YOUR_CALM, reason))
 
     def on_stream_event(self, kind: int, value: Any) -> None:
         super().on_stream_event(kind, value)
@@ -154,7 +177,7 @@ class Server:
         tls: Returns the SSL context for a new connection. None disables TLS.
         plain: Accept plaintext connections.
         max_connections: Maximum number of concurrent connections.
-        max_request_bytes: Maximum size of a request message.
+        message_limit: Returns the maximum size of a request message, given the name of its method.
     """
 
     def __init__(
@@ -164,13 +187,14 @@ class Server:
         tls: Callable[[], ssl.SSLContext] | None = None,
         plain: bool = True,
         max_connections: int = 1000,
-        max_request_bytes: int = MAX_MESSAGE_BYTES,
+        message_limit: Callable[[str], int] = lambda method: MAX_MESSAGE_BYTES,
     ) -> None:
         self._guard = guard
         self._tls = tls
         self._plain = plain
         self._max_connections = max_connections
-        self._max_request_bytes = max_request_bytes
+        self._message_limit = message_limit
+        self.tenants = TenantLimiter(max_connections)
         self._methods: dict[str, Any] = {}
         self._listening: list[socket.socket] = []
         self._handshake_tasks: set[asyncio.Task[None]] = set()
@@ -266,18 +290,16 @@ class Server:
     def _evict_idle_connection(self) -> bool:
         """Close the oldest idle connection, and return whether there was one.
 
-        Its client reconnects when needed.
+        Its client reconnects when needed. Past calls do not protect a connection, because an occasional short call
+        would then hold the connection without counting toward any limit.
         """
         latest = asyncio.get_running_loop().time() - IDLE_SECONDS
-        idle = next(
-            (each for each in self._connections if not each.http2.streams and each.idle_since <= latest), None
-        )
+        idle = next((each for each in self._connections if each.opened_at <= latest and _is_idle(each)), None)
         if idle is None:
             return False
         self.remove_connection(idle)
         idle.http2.send_goaway()
-        idle.flush()
-        idle.transport.close()
+        idle.abort(ConnectionError("the connection was idle"))  # a graceful close would wait for the peer
         return True
 
     async def _set_up_connection(self, connection: socket.socket, peer: str) -> None:
@@ -285,7 +307,10 @@ class Server:
         context = None
         protocol = _ServerConnection(
             Http2Connection(
-                is_server=True, max_message_bytes=self._max_request_bytes, rejects=_unsupported_reason
+                is_server=True,
+                max_message_bytes=MAX_MESSAGE_BYTES,
+                rejects=_unsupported_reason,
+                message_limit=lambda headers: self._message_limit(headers.get(":path", "").removeprefix("/")),
             ),
             self,
             peer,
@@ -326,6 +351,8 @@ class Server:
         call.task = task
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
+        self.tenants.add(call, UNAUTHENTICATED)
+        task.add_done_callback(lambda task: self.tenants.discard(call))
         return call
 
     async def _serve(self, call: ServerCall, handler: Any) -> None:
@@ -337,7 +364,7 @@ class Server:
             if handler is not None:
                 method = call.headers[":path"].removeprefix("/")
                 async with asyncio.timeout(_parse_timeout(call.headers)) as limit:
-                    await self._guard(method, call, lambda: _invoke_handler(call, handler))
+                    await self._guard(method, call, lambda: self._admit(call, handler))
                 status = CallStatus(grpc.StatusCode.OK)
         except grpc.aio.AbortError:
             status = call.aborted or status
@@ -354,10 +381,27 @@ class Server:
                 log.exception("an RPC handler failed")
                 status = CallStatus(grpc.StatusCode.UNKNOWN, "internal error in the node; see its log")
         finally:
-            call.task = None
-            call.connection.idle_since = asyncio.get_running_loop().time()
+            call.task, call.is_served = None, False
+            call.discard_input()
             wire.end_stream(call.stream, status_to_trailers(status))
             call.connection.flush()
+
+    async def _admit(self, call: ServerCall, handler: Any) -> None:
+        """Serve an authorized call, unless its tenant has too many calls."""
+        self.tenants.discard(call)
+        if call.tenant is not None:
+            if not self.tenants.has_room(call.tenant):
+                reason = "too many calls: the clients of this database use its share of the node's connections"
+                await call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
+            self.tenants.add(call, call.tenant)
+        call.is_served = True
+        await _invoke_handler(call, handler)
+
+
+def _is_idle(connection: Connection) -> bool:
+    return not any(
+        stream.call is not None and stream.call.is_served for stream in connection.http2.streams.values()
+    )
 
 
 async def _invoke_handler(call: ServerCall, handler: Any) -> None:
@@ -399,6 +443,9 @@ class _ServerConnection(Connection):
     def connection_lost(self, error: Exception | None) -> None:
         self._server.remove_connection(self)
         super().connection_lost(error)
+
+    def on_buffered(self, size: int) -> None:
+        self._server.tenants.record_buffered(size)
 
 
 def _is_grpc(headers: Headers) -> bool:

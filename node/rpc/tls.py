@@ -15,6 +15,7 @@ from typing import Any
 from grpc_health.v1 import health_pb2_grpc
 from raftstorage.node.options import NodeOptions, split_address
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
+from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server
 from raftstorage.node.rpc.x509 import RevocationList
 from raftstorage.proto.transport.tls import (
@@ -83,12 +84,13 @@ class Security:
     def create_server(self, max_connections: int) -> Server:
         """Create the gRPC server for this node's port."""
         if self.files is None or self._context is None:
-            return Server(max_connections=max_connections)
+            return Server(max_connections=max_connections, message_limit=message_limit)
         return Server(
             guard=self._authorizer.guard,
             tls=self._current_context,
             plain=self._plain,
             max_connections=max_connections,
+            message_limit=message_limit,
         )
 
     def _current_context(self) -> ssl.SSLContext:
@@ -108,7 +110,7 @@ class Security:
         """
         if not self._probes:
             return []
-        server = Server(max_connections=MAX_PROBE_CONNECTIONS, max_request_bytes=MAX_PROBE_BYTES)
+        server = Server(max_connections=MAX_PROBE_CONNECTIONS, message_limit=lambda method: MAX_PROBE_BYTES)
         health_pb2_grpc.add_HealthServicer_to_server(health, server)
         server.listen(self._probes)
         return [server]

@@ -97,7 +97,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "transaction_log": RequestType(_reads(find.transaction_log), validation.check_transaction_log),
     "size": RequestType(_reads(find.database_size)),
     "read_barrier": RequestType(lambda node: node.barriers.handle, allows_direct=True),
-    "tier": RequestType(lambda node: node.tier.handle, check_tier, not_leader),
+    "tier": RequestType(lambda node: node.tier.handle, check_tier, not_leader, max_bytes=1 << 20),
     "check_blob_store": RequestType(lambda node: node.tier.check_blob_store, check_blob_store),
     "leave": RequestType(lambda node: _leave),
     "pack_progress": RequestType(lambda node: node.packs.handle_progress),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Protocol, T
 
 from google.protobuf.message import DecodeError
 from raftstorage.node.monitoring.metrics import NodeMetrics
+from raftstorage.node.rpc.limits import MAX_REQUEST_BYTES
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.transactions.errors import failure, not_leader
 from raftstorage.proto import storage_pb2 as pb
@@ -43,6 +44,7 @@ class RequestType(NamedTuple, Generic[Node]):
         payload_field: The field that holds most of the request's bytes.
         allows_direct: Whether the request is allowed on a direct stream.
         record_metrics: Records a response in the metrics.
+        max_bytes: The size limit of the request without its payload. It cannot be less than the default.
     """
 
     handler: Callable[[Node], Handler] | None
@@ -53,6 +55,7 @@ class RequestType(NamedTuple, Generic[Node]):
     payload_field: str = ""
     allows_direct: bool = False
     record_metrics: Callable[[NodeMetrics, pb.Event], None] = lambda metrics, event: None
+    max_bytes: int = MAX_REQUEST_BYTES
 
 
 class RequestAccounting(Protocol):

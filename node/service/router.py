@@ -12,6 +12,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.auth import CALLER
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, ServerCall
+from raftstorage.node.service.batches import Batch, parse_batch
 from raftstorage.node.service.database_names import RequestedName, Selection, select_database
 from raftstorage.node.service.rollback_detection import HANDSHAKE_WAIT_SECONDS
 from raftstorage.node.service.storage import Context, StorageService
@@ -80,19 +81,21 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
 
     # The name is defined in storage.proto.
     async def Session(  # noqa: N802
-        self, request_iterator: AsyncIterator[pb.RequestBatch], context: Context
+        self, request_iterator: AsyncIterator[Batch], context: Context
     ) -> None:
         """Read the Hello, and let the service of its database serve the session."""
         connected = self._unrouted + self.default.shared.budgets.sessions.items
         if connected >= self.default.limits.sessions:
             reason = f"too many sessions: {connected} clients are already connected"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
+        if isinstance(request_iterator, ServerCall):
+            request_iterator.parse = parse_batch
         self._unrouted += 1
         try:
             first = await _read_first_batch(request_iterator, context)
             if first is None:
                 return
-            number = await self._select(first.requests[0].hello, context)
+            number = await self._select(_hello_of(first), context)
         finally:
             self._unrouted -= 1
         # The service takes the batch out of the list, so that no frame keeps it for the life of the session.
@@ -134,7 +137,13 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
         await self.services.get(number, self.default).Calls(requests, context)
 
 
-async def _read_first_batch(batches: AsyncIterator[pb.RequestBatch], context: Context) -> pb.RequestBatch | None:
+def _hello_of(batch: Batch) -> pb.Hello:
+    """Return the Hello that starts a batch, or an empty Hello if the handshake will refuse the batch."""
+    request = next(iter(batch.requests), None)
+    return request.hello if isinstance(request, pb.Request) else pb.Hello()
+
+
+async def _read_first_batch(batches: AsyncIterator[Batch], context: Context) -> Batch | None:
     """Return the first batch that has a request, or None if the client ends the stream first."""
     try:
         async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):

@@ -35,9 +35,11 @@ from raftstorage.node.replica.budgets import Share
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, ServerCall, wait_for_writer
 from raftstorage.node.service.admission import AdmissionControl
+from raftstorage.node.service.batches import Batch, OversizedRequest
 from raftstorage.node.service.clients import ClientInspector, record_client_info
 from raftstorage.node.service.database_names import RequestedName, Selection
 from raftstorage.node.service.direct import DirectStreamServer
+from raftstorage.node.service.fields import clean_fields
 from raftstorage.node.service.handshake import (
     DEFAULT_READ_SHARE,
     ReadShare,
@@ -56,7 +58,7 @@ from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
 from raftstorage.node.service.subscriptions import SubscriptionHandlers, site_status
 from raftstorage.node.service.tier import TierHandlers
-from raftstorage.node.service.validation import MAX_BATCH, SessionLimits, check_hello, invalid
+from raftstorage.node.service.validation import MAX_BATCH, SessionLimits, batch_size_limit, check_hello, invalid
 from raftstorage.node.service.writes import MAX_DEFERRED_BYTES, DeferredRequests, WriteHandlers, coordinator_limits
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure_event
@@ -82,6 +84,7 @@ PACK_REQUESTS = ("pack", "pack_progress")
 #: A session yields to the event loop after this many consecutive requests, or after this many seconds.
 MAX_REQUESTS_PER_SLICE, SLICE_SECONDS = 64, 0.005
 STATUS = {code.value[0]: code for code in grpc.StatusCode}
+_NO_REQUEST = pb.Request()
 
 
 def _disk_full_event() -> pb.Event:
@@ -450,14 +453,12 @@ class StorageService(storage_pb2_grpc.StorageServicer):
 
     # The name is defined in storage.proto.
     async def Session(  # noqa: N802
-        self, request_iterator: AsyncIterator[pb.RequestBatch], context: Context
+        self, request_iterator: AsyncIterator[Batch], context: Context
     ) -> None:
         """Serve a stream without a router, as an embedded node does."""
         await self.serve_session(request_iterator, context, [])
 
-    async def serve_session(
-        self, batches: AsyncIterator[pb.RequestBatch], context: Context, received: list[pb.RequestBatch]
-    ) -> None:
+    async def serve_session(self, batches: AsyncIterator[Batch], context: Context, received: list[Batch]) -> None:
         """Serve one client until it disconnects or violates the protocol, or the node stops.
 
         `received` holds the first batch if the router has already read it.
@@ -475,6 +476,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             )
         session = ClientSession(self._limits, self.shared.sessions)
         session.client.address = self._origin(context)
+        if isinstance(batches, ServerCall) and has_role(session.caller.roles, "writer"):
+            batches.stream.max_message_bytes = batch_size_limit(self._limits, self._level())
         handler = asyncio.current_task()
         if handler is not None:
             self._handlers.add(handler)
@@ -553,15 +556,11 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         with self._engine_errors_are_fatal():  # large invalidations are read from the engine as they are sent
             await session.write(context)
 
-    async def _read(
-        self, session: ClientSession, batches: AsyncIterator[pb.RequestBatch], received: list[pb.RequestBatch]
-    ) -> None:
+    async def _read(self, session: ClientSession, batches: AsyncIterator[Batch], received: list[Batch]) -> None:
         with self._engine_errors_are_fatal():
             await self._serve(session, batches, received)
 
-    async def _serve(
-        self, session: ClientSession, batches: AsyncIterator[pb.RequestBatch], received: list[pb.RequestBatch]
-    ) -> None:
+    async def _serve(self, session: ClientSession, batches: AsyncIterator[Batch], received: list[Batch]) -> None:
         handled = 0
         while (batch := received.pop() if received else await anext(batches, None)) is not None:
             begin = self._work_clock()
@@ -569,6 +568,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 session.end(grpc.StatusCode.INVALID_ARGUMENT, f"a batch may contain at most {MAX_BATCH} requests")
                 return
             for request in batch.requests:
+                if type(request) is OversizedRequest:
+                    await self._reject_oversized(session, request)
+                    continue
                 if session.handshake_done:
                     long_read = self._handle(session, request)
                     if long_read is not None:
@@ -583,6 +585,14 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                     begin = self._work_clock()
                 if not session.has_capacity():
                     await session.wait_for_capacity()
+            batch, request = None, _NO_REQUEST  # an idle session must not keep its last batch in memory
+
+    async def _reject_oversized(self, session: ClientSession, request: OversizedRequest) -> None:
+        self._metrics.refused["invalid"] += 1
+        session.put(pb.Event(id=request.id, failure=request.failure))
+        if not session.handshake_done:
+            await session.drain()
+            session.end(grpc.StatusCode.INVALID_ARGUMENT, request.failure.message)
 
     async def _handshake(self, session: ClientSession, request: pb.Request) -> bool:
         """Respond to the Hello and send the invalidations that the client missed.
@@ -704,6 +714,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 self._writes.on_duplicate(responder)
             elif responder.call not in session.allowed:
                 responder.reject(read_only(responder.call))
+            elif not (kind.commits or kind.payload_field) and (problem := clean_fields(request)) is not None:
+                responder.reject(problem)
             else:
                 return self._requests[responder.call](request, responder)
         except EngineError:

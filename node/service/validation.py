@@ -11,6 +11,7 @@ from google.protobuf.message import DecodeError
 from raftstorage.node.engine.pack import MAX_COLLECTED_OIDS
 from raftstorage.node.engine.validation import RESERVED_RANGE_START
 from raftstorage.node.replica.admission import Amount
+from raftstorage.node.rpc.limits import MAX_REQUEST_BATCH_BYTES
 from raftstorage.node.transactions.errors import failure
 from raftstorage.node.transactions.parts import UndoCheck
 from raftstorage.proto import (
@@ -24,6 +25,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_CLIENT_TID
+from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
 
 MAX_HISTORY = 10_000
@@ -46,6 +48,8 @@ MAX_PENDING_BYTES = 1 << 30
 MAX_NAME_LENGTH = 100
 #: Maximum bytes of a blob in one response.
 MAX_BLOB_READ = 1 << 20
+#: The latest time that a client may report, in Unix milliseconds: the start of the year 3000.
+MAX_TIME_MS = 32_503_680_000_000
 
 _HEX_ID = re.compile(r"[0-9a-fA-F]{32}")
 
@@ -197,6 +201,8 @@ def check_pack(request: pb.Pack) -> pb.Failure | None:
 def check_subscribe(request: pb.Subscribe) -> pb.Failure | None:
     if not 1 <= len(request.name) <= MAX_NAME_LENGTH or not request.name.isprintable():
         return invalid(f"a subscription's name must have 1 to {MAX_NAME_LENGTH} printable characters")
+    if not 0 <= request.trial.seconds <= MAX_TIME_MS / 1000:
+        return invalid(f"a test restore cannot have taken {request.trial.seconds} seconds")
     return _check_eight_bytes("tid", request.tid) if request.HasField("tid") else None
 
 
@@ -210,7 +216,11 @@ def check_stand(request: pb.Stand) -> pb.Failure | None:
         return _check_eight_bytes("tid", pack.tid)
     if len(request.follow.origin) > MAX_NAME_LENGTH or request.open.oids >= RESERVED_RANGE_START:
         return invalid("the site's origin is too long, or its count of allocated oids is too large")
-    return _check_tids(request.reached.whole_from)
+    ids = request.following, request.told, request.follow.following, request.open.takeover, request.stop.takeover
+    if any(len(each) > 16 for each in ids):
+        return invalid("a replication id or takeover id must have 16 bytes")
+    tids = request.reached.whole_from, request.stop.common, request.follow.expected_last_tid, pack.after
+    return _check_tids(*tids)
 
 
 def check_hello(request: pb.Request) -> pb.Failure | None:
@@ -253,6 +263,15 @@ def transaction_size_limit(limits: SessionLimits, level: int) -> int:
     """Return the maximum transaction size in bytes at feature level `level`."""
     limit = limits.max_transaction_bytes
     return limit if level >= INTERLEAVED_LEVEL else min(limit, MAX_UNINTERLEAVED_BYTES)
+
+
+def batch_size_limit(limits: SessionLimits, level: int) -> int:
+    """Return the maximum size of a RequestBatch from a caller that may write to every database.
+
+    Such a caller may send a whole record in one part or, below PARTS_LEVEL, a whole transaction in one request.
+    """
+    payload = limits.max_record_bytes if level >= PARTS_LEVEL else transaction_size_limit(limits, level)
+    return min(MAX_REQUEST_BATCH_BYTES + payload, MAX_MESSAGE_BYTES)
 
 
 def transaction_too_large(size: str, limit: int, limits: SessionLimits) -> pb.Failure:
@@ -338,6 +357,7 @@ def _is_one_record(body: bytes) -> bool:
 
 
 def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb.Failure | None:
+    transaction.DiscardUnknownFields()  # the log gets the parsed transaction, not the client's bytes
     for name in ("user", "description", "extension"):
         if len(getattr(transaction, name)) > MAX_METADATA_BYTES:
             return invalid(f"{name} is longer than {MAX_METADATA_BYTES} bytes")

@@ -141,6 +141,7 @@ class WriteHandlers:
             responder.reject(failure(pb.READ_ONLY, reason))
             return
         session.is_restoring = session.is_restoring or bool(parsed.tid)
+        body = parsed.SerializeToString()  # without unknown and repeated fields, which were not validated
         txn = pending.PendingTransaction(session, transaction_id, parsed, body, responder, is_vote, parts)
         if isinstance(request, pb.Commit) and request.HasField("joint"):
             txn.joint = copy(request.joint)  # a reference would keep the whole request in memory

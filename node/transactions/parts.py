@@ -466,7 +466,7 @@ class PartAssembler:
         if isinstance(parsed, pb.Failure):
             return self._reject(assembly, parsed)
         before = assembly.parts.size
-        problem = assembly.parts.add(parsed, body)
+        problem = assembly.parts.add(parsed, parsed.SerializeToString())  # only the validated fields
         self._usage.add(assembly.parts.size - before, items=0)
         return None if problem is None else self._reject(assembly, problem)
 

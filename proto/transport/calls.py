@@ -107,8 +107,8 @@ class Connection(asyncio.Protocol):
         self.paused = False  # the transport's write buffer is full
         #: True once the peer has sent any data.
         self.has_received = False
-        #: When the last call on this connection ended, on the loop's clock.
-        self.idle_since = 0.0
+        #: When the connection was established, on the loop's clock.
+        self.opened_at = 0.0
         self._on_new_call = on_new_call
         self._blocked_calls: set[Call] = set()  # calls waiting until they can write
 
@@ -116,7 +116,7 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self.idle_since = asyncio.get_running_loop().time()
+        self.opened_at = asyncio.get_running_loop().time()
         if transport.get_extra_info("sslcontext") is None:  # with a zero limit, uvloop's TLS would stall
             # Send data immediately, instead of at the end of the current loop iteration.
             self.transport.set_write_buffer_limits(0)
@@ -138,6 +138,7 @@ class Connection(asyncio.Protocol):
             self.http2.send_goaway(error.code, str(error))
             self.abort(error)
             return
+        self.on_buffered(len(data))
         if self.http2.outgoing:
             self.flush()
             if (
@@ -160,6 +161,9 @@ class Connection(asyncio.Protocol):
             stream.call.on_message(value)
         else:
             stream.call.on_stream_event(kind, value)
+
+    def on_buffered(self, size: int) -> None:
+        """Called when the receive buffers of the calls have grown by at most `size` bytes."""
 
     def on_goaway(self, code: int, reason: str) -> None:
         """Handle a GOAWAY. Calls that the peer has accepted continue, unless the frame reports an error."""
@@ -275,7 +279,7 @@ class Call:
     def __init__(self, connection: Connection, stream: Stream, parse: Callable[[bytes], Any]) -> None:
         self.connection = connection
         self.stream = stream
-        self._parse = parse
+        self.parse = parse
         self._loop = asyncio.get_running_loop()
         self._inbox: deque[bytes] = deque()
         self._unread_bytes = 0
@@ -294,7 +298,7 @@ class Call:
         if self._consumer is not None:
             if self._consumer_error is None:
                 try:
-                    self._consumer(self._parse(data))
+                    self._consumer(self.parse(data))
                 except Exception as error:
                     self._consumer_error = error
                     future.wake_without_message()
@@ -306,6 +310,7 @@ class Call:
             self._unread_bytes += len(data) + _MESSAGE_OVERHEAD_BYTES
             if self._unread_bytes > MAX_UNREAD_BYTES:
                 self.connection.http2.set_paused(self.stream, True)
+            self.connection.on_buffered(len(data) + _MESSAGE_OVERHEAD_BYTES)
 
     def on_stream_event(self, kind: int, value: Any) -> None:
         """Handle a HEADERS_RECEIVED, STREAM_ENDED or STREAM_RESET event."""
@@ -329,16 +334,17 @@ class Call:
     @coroutine
     def next_message(self) -> Generator[Any, None, Any]:
         """Return the next message, or the result of `_end_of_stream`. Only one task may read at a time."""
-        if self._inbox:
-            return self._parse(self._pop_message())
+        future = self._message_future
+        future.data = self._pop_message() if self._inbox else None  # `data` is the message that is being handled
+        if future.data is not None:
+            return self.parse(future.data)
         if self._remote_closed:
             return self._end_of_stream()
-        future = self._message_future
         future._asyncio_future_blocking = True
         yield future
         data = future.data
         if data is not None:
-            return self._parse(data)
+            return self.parse(data)
         if future.cancelled:
             raise asyncio.CancelledError
         return self._end_of_stream()
@@ -371,7 +377,7 @@ class Call:
         exception from `consumer` is raised here.
         """
         while self._inbox:
-            consumer(self._parse(self._pop_message()))
+            consumer(self.parse(self._pop_message()))
         self._consumer = consumer
         try:
             while not self._remote_closed and self._consumer_error is None:

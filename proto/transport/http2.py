@@ -7,6 +7,7 @@ priorities, and length-prefixed messages.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -17,6 +18,9 @@ from hpack import Decoder
 from hpack.exceptions import HPACKError
 
 from .message_buffer import MessageBuffer
+
+# At DEBUG, hpack logs every header that it decodes, including the callers' tokens.
+logging.getLogger("hpack").setLevel(logging.INFO)
 
 #: The connection preface, which a client sends first.
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -104,6 +108,7 @@ class Stream:
         "is_paused",
         "is_rejected",
         "local_closed",
+        "max_message_bytes",
         "message_bytes",
         "prefixes",
         "receive_buffer",
@@ -115,8 +120,9 @@ class Stream:
         "unacked_bytes",
     )  # fmt: skip
 
-    def __init__(self, stream_id: int, send_window: int, receive_window: int) -> None:
+    def __init__(self, stream_id: int, send_window: int, receive_window: int, max_message_bytes: int) -> None:
         self.stream_id = stream_id
+        self.max_message_bytes = max_message_bytes  # a larger incoming message resets the stream
         self.call: Any = None  # the I/O layer's object for this stream
         self.send_window = send_window  # bytes that the peer can accept now
         self.send_queue: deque[memoryview] = deque()  # data that does not fit into the send window yet
@@ -135,6 +141,11 @@ class Stream:
     def partial_bytes(self) -> int:
         """The number of bytes that have arrived of an incomplete message, including its prefix."""
         return self.receive_buffer.size + (0 if self.message_bytes is None else _PREFIX.size)
+
+    def discard_input(self) -> None:
+        """Drop the incomplete message, and all data that arrives from now on."""
+        self.receive_buffer, self.message_bytes = MessageBuffer(), None
+        self.is_rejected, self.max_message_bytes = True, -1  # the limit keeps messages off the fast paths
 
     def make_prefix(self, length: int) -> bytes:
         """Build the frame header and message prefix for a single-frame message of `length` bytes.
@@ -162,6 +173,7 @@ class Http2Connection:
 
     `rejects` identifies, by their headers, the requests that the server will answer with an error. Their bodies
     need not be valid gRPC, so that the caller receives that error instead of a stream reset.
+    `message_limit` returns a lower size limit for the messages of a request with the given headers.
     """
 
     def __init__(
@@ -172,6 +184,7 @@ class Http2Connection:
         window: int = WINDOW_BYTES,
         clock: Callable[[], float] = time.monotonic,
         rejects: Callable[[Headers], object] = lambda headers: False,
+        message_limit: Callable[[Headers], int] | None = None,
     ) -> None:
         self.streams: dict[int, Stream] = {}
         self.outgoing: list[bytes | memoryview] = []
@@ -181,6 +194,7 @@ class Http2Connection:
         self._unacked_bytes = 0  # connection window used by closed streams, and not yet returned
         self._clock = clock
         self._rejects = rejects
+        self._message_limit = message_limit
         self._buffer = bytearray()
         # The stream of a DATA frame that has partly arrived, and the number of bytes that are missing.
         self._open_frame: tuple[Stream, int] | None = None
@@ -227,7 +241,9 @@ class Http2Connection:
         return stream
 
     def _open(self, stream_id: int) -> Stream:
-        stream = self.streams[stream_id] = Stream(stream_id, self._initial_send_window, self._window)
+        stream = self.streams[stream_id] = Stream(
+            stream_id, self._initial_send_window, self._window, self._max_message_bytes
+        )
         return stream
 
     def _close(self, stream_id: int) -> Stream | None:
@@ -358,7 +374,7 @@ class Http2Connection:
         Returns that stream; the message starts at MESSAGE_OFFSET. Returns None if the caller must use `receive`.
         """
         stream, length = self._fast_path_stream, len(data) - MESSAGE_OFFSET
-        if stream is None or not 0 <= length <= self._max_message_bytes:
+        if stream is None or not 0 <= length <= stream.max_message_bytes:
             return None
         unacked = stream.unacked_bytes + length + 5
         if 2 * unacked > stream.receive_window or not data.startswith(
@@ -407,7 +423,7 @@ class Http2Connection:
                     and end <= have
                     and not stream.partial_bytes
                     and _PREFIX.unpack_from(buffer, at + 9) == (0, size - 5)
-                    and size - 5 <= self._max_message_bytes
+                    and size - 5 <= stream.max_message_bytes
                 ):
                     events.append((MESSAGE_RECEIVED, stream, bytes(memoryview(buffer)[at + MESSAGE_OFFSET : end])))
                 else:
@@ -458,7 +474,7 @@ class Http2Connection:
                 events.append((MESSAGE_RECEIVED, stream, complete))
                 continue
             compressed, size = _PREFIX.unpack(complete)
-            if compressed or size > self._max_message_bytes:
+            if compressed or size > stream.max_message_bytes:
                 what = "a compressed message" if compressed else f"a message of {size} bytes"
                 code = PROTOCOL_ERROR if compressed else ENHANCE_YOUR_CALM
                 self._reject_stream(stream, code, f"{what} is not accepted", events)
@@ -471,7 +487,7 @@ class Http2Connection:
         The connection stays open, because a proxy may carry other clients' streams on it.
         """
         self.reset(stream, code)
-        stream.receive_buffer, stream.message_bytes = MessageBuffer(), None
+        stream.discard_input()
         events.append((STREAM_RESET, stream, (code, reason)))
 
     def _count_received(self, stream: Stream | None, size: int) -> None:
@@ -638,6 +654,8 @@ class Http2Connection:
                 return
             stream = self._open(stream_id)
             stream.is_rejected = bool(self._rejects(headers))
+            if self._message_limit is not None:
+                stream.max_message_bytes = self._message_limit(headers)
             events.append((HEADERS_RECEIVED, stream, headers))
             headers = {}
         elif stream.remote_closed or (self._is_server and not ends):

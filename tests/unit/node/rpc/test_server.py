@@ -315,7 +315,7 @@ def test_a_message_past_the_limit_ends_the_call() -> None:
             seen.append(len((await context.read()).data))
 
     async def work() -> None:
-        async with served(collect, max_request_bytes=1000) as where:
+        async with served(collect, message_limit=lambda method: 1000) as where:
             stream = await opened(where)
             await stream.write(data(900))
             await stream.write(data(1000))
