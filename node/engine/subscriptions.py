@@ -65,6 +65,8 @@ class Subscriptions:
         subscription = pb.Subscription(name=request.name)
         if existing is not None:
             subscription.CopyFrom(existing)
+        if command.HasField("owner"):
+            subscription.owner.CopyFrom(command.owner)
         match request.WhichOneof("news"):
             case "tid":
                 if len(request.tid) != 8 or request.tid > self._state.last_tid:

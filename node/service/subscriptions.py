@@ -16,18 +16,21 @@ from raftstorage.node.replica.admission import WriteKind
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.admission import AdmissionControl
 from raftstorage.node.service.responses import Responder
-from raftstorage.node.service.validation import invalid, unsupported
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupported
 from raftstorage.node.transactions.errors import leadership_lost
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
     KEEP_GARBAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
     SITES_LEVEL,
+    SUBSCRIPTION_OWNERS_LEVEL,
     SUBSCRIPTIONS_LEVEL,
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
-from raftstorage.proto.tids import tid_to_seconds
+from raftstorage.proto.auth import has_role
+from raftstorage.proto.tids import MAX_CLIENT_TID, tid_to_seconds
 from raftstorage.proto.util.text import sanitize_text
 
 
@@ -40,7 +43,7 @@ def subscriber_statuses(engine: Engine, packing: pb.PackState) -> list[Copy]:
             tid=each.tid,
             complete=each.complete / 1000,
             tried=each.tried / 1000,
-            seconds=each.trial.seconds,
+            seconds=each.trial.seconds if 0 <= each.trial.seconds <= MAX_TIME_MS / 1000 else 0.0,
             problem=sanitize_text(each.trial.problem),
             awaited=awaited.get(each.name, 0.0),
             incomplete=each.missed != b"",
@@ -57,14 +60,19 @@ def site_status(engine: Engine) -> Followed | None:
         return None
     return Followed(
         stopped=site_role.stopped,
-        common=site_role.common,
+        common=_reportable_tid(site_role.common),
         untold=not (site_role.stopped or site_role.following),
         site=sanitize_text(site_role.site, MAX_SITE_ADDRESS_LENGTH),
         complete=last_caught_up_at(engine),
         behind=site_role.behind,
         trouble=sanitize_text(site_role.trouble, MAX_SITE_ERROR_CHARS),
-        whole_from=b"" if engine.sites.is_readable else site_role.whole_from,
+        whole_from=b"" if engine.sites.is_readable else _reportable_tid(site_role.whole_from),
     )
+
+
+def _reportable_tid(tid: bytes) -> bytes:
+    """Return a tid that can be shown as a date. A client chose it, and earlier releases stored it unchecked."""
+    return min(tid, MAX_CLIENT_TID) if len(tid) == 8 else b""
 
 
 def last_caught_up_at(engine: Engine) -> float:
@@ -72,8 +80,22 @@ def last_caught_up_at(engine: Engine) -> float:
 
     Returns 0.0 if the site has never been caught up.
     """
-    reported, last = engine.site_role.complete / 1000, engine.last_tid
+    reported, last = min(engine.site_role.complete, MAX_TIME_MS) / 1000, engine.last_tid
     return max(reported, tid_to_seconds(last)) if reported else 0.0
+
+
+def _may_change(session: ClientSession, subscription: pb.Subscription, *, removes: bool) -> bool:
+    """Return whether the session's caller may report on, or remove, an existing subscription.
+
+    A tenant cannot touch a subscription of the cluster's operators. A reader cannot remove another's subscription,
+    but may report on it, because a backup job may have been given new credentials.
+    """
+    caller, owner = session.caller, subscription.owner
+    if caller.is_scoped and owner.name and not owner.scoped:
+        return False
+    if not removes or has_role(session.roles, "writer"):
+        return True
+    return owner.name == caller.name if owner.name else not caller.is_scoped
 
 
 class SubscriptionHandlers:
@@ -104,10 +126,25 @@ class SubscriptionHandlers:
         if self._level() < (BACKUP_STATUS_LEVEL if request.HasField("missing") else SUBSCRIPTIONS_LEVEL):
             responder.reject(unsupported("subscriptions"))
             return
+        caller, existing = responder.session.caller, self._driver.engine.subscriptions.by_name.get(request.name)
+        if existing is not None and not _may_change(responder.session, existing, removes=request.HasField("ends")):
+            responder.reject(
+                invalid(
+                    f"cannot change the subscription {request.name!r}: it does not belong to {caller}. Use the "
+                    "subscriber's credentials, or the role writer for all databases"
+                )
+            )
+            return
         # Use the higher backlog limit of voted transactions: the entry is small, and a pack may be waiting for it.
         if self._admission.reject_write(responder, WriteKind.VOTED):
             return
         command = pb.SubscribeCommand(subscribe=request, stamp=self._stamp())
+        # An operator's job takes over a subscription that has no owner, or whose name a tenant used first.
+        is_owner = existing is None or (
+            not caller.is_scoped and (existing.owner.scoped or not existing.owner.name)
+        )
+        if is_owner and caller.name and request.tid and self._level() >= SUBSCRIPTION_OWNERS_LEVEL:
+            command.owner.name, command.owner.scoped = caller.name, caller.is_scoped
         self._propose(pb.Command(subscribe=command), responder, self._subscriptions_event)
 
     def set_site_role(self, request: pb.Stand, responder: Responder) -> None:
@@ -143,6 +180,8 @@ class SubscriptionHandlers:
         engine = self._driver.engine
         found = engine.subscriptions.by_name.values()
         reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
+        for each in reply.subscriptions:
+            each.ClearField("owner")  # the names of other callers are not for tenants
         return pb.Event(subscriptions=reply)
 
     def _pack_event(self) -> pb.Event:
