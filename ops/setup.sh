@@ -1,11 +1,24 @@
 # shellcheck shell=bash
 # The set-up that ops/run and tests/run share. They source this file, and call its functions in the checkout's root.
 # Set PYTHON to choose the interpreter, and VENV to use a directory other than .venv. The default is the distribution's
-# Python if it is new enough: Debian builds it with profile-guided optimization, and a plain build is much slower.
+# Python if it is supported: Debian builds it with profile-guided optimization, and a plain build is much slower.
 started=$SECONDS
-new_enough='import sys; sys.exit(sys.version_info < (3, 11))'
-python=${PYTHON:-/usr/bin/python3}
-if [ -z "${PYTHON:-}" ] && ! "$python" -c "$new_enough" 2>/dev/null; then python=python3; fi
+# Nodes need rocksdict, which has neither wheels for later versions nor a source distribution.
+python_versions=(3.14 3.13 3.12 3.11)
+
+is_supported_python() {
+    "$1" -c 'import sys; sys.exit("%d.%d" % sys.version_info[:2] not in sys.argv)' "${python_versions[@]}" 2>/dev/null
+}
+
+find_python() {
+    local candidate
+    for candidate in /usr/bin/python3 python3 "${python_versions[@]/#/python}"; do
+        if is_supported_python "$candidate"; then echo "$candidate" && return; fi
+    done
+    echo python3
+}
+
+python=${PYTHON:-$(find_python)}
 venv=${VENV:-.venv}
 case $venv in /*) ;; *) venv=$PWD/$venv ;; esac
 
@@ -22,10 +35,16 @@ apt_install() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "$@"
 }
 
-# Exit unless Python is new enough. On Debian and Ubuntu, install its venv module if that is missing.
+# Exit unless Python is supported. On Debian and Ubuntu, install its venv module if that is missing.
 require_python() {
-    if ! "$python" -c "$new_enough"; then
-        echo "$0: Python 3.11 or later is required; name one with PYTHON=..." >&2
+    local needed="RaftStorage nodes need one of the Python versions ${python_versions[*]}" found
+    if ! is_supported_python "$python"; then
+        found=$("$python" --version 2>&1) || found="not installed"
+        echo "$0: cannot use $python, which is $found. $needed. Install one, and name it with PYTHON=..." >&2
+        exit 1
+    fi
+    if [ -x "$venv/bin/python" ] && ! is_supported_python "$venv/bin/python"; then
+        echo "$0: cannot use $venv, which has $("$venv/bin/python" --version). $needed. Delete that directory." >&2
         exit 1
     fi
     if command -v apt-get >/dev/null && ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
@@ -50,7 +69,8 @@ is_installed() {
     [ -x "$venv/bin/raftstorage" ] && [ "$(cat "$venv/raftstorage.checksum" 2>/dev/null)" = "$(installation_checksum)" ]
 }
 
-# Install the checkout with the extra $1 into the virtual environment, which is created if it is missing.
+# Install the checkout with the extra $1 into the virtual environment, which is created if it is missing. Further
+# arguments are passed to pip.
 install_checkout() {
     step "install"
     # Upgrade pip, because Debian's version spends almost a minute computing the installation order.
@@ -59,6 +79,6 @@ install_checkout() {
     # modules are compiled on import, and most installed modules are never imported. The filter hides a long
     # notice from setuptools about the directory of links.
     PYTHONWARNINGS='ignore:Editable installation' "$venv/bin/python" -m pip install -q \
-        --disable-pip-version-check --no-compile --config-settings editable_mode=strict -e ".[$1]"
+        --disable-pip-version-check --no-compile --config-settings editable_mode=strict "${@:2}" -e ".[$1]"
     installation_checksum >"$venv/raftstorage.checksum"
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -80,3 +81,15 @@ def test_a_failed_installation_stops_the_script_and_is_retried(run, checkout: Pa
     assert (done.returncode, done.stdout) == (1, "")
     (checkout / "pip-fails").unlink()
     assert run("demo").returncode == 7
+
+
+@pytest.mark.parametrize("minor", [10, 15])
+def test_an_unsupported_python_is_explained_before_anything_is_installed(
+    run, disk_directory: Path, tmp_path: Path, minor: int
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.version_info = (3, {minor})")  # a mock version
+    (disk_directory / "python").write_text(f'#!/bin/sh\nPYTHONPATH={tmp_path} exec {sys.executable} "$@"')
+    done = run("demo")
+    assert done.returncode == 1
+    assert "need one of the Python versions 3.14 3.13 3.12 3.11" in done.stderr
+    assert not (disk_directory / "my venv").exists()
