@@ -49,6 +49,14 @@ def commands(group: Any, name: str = "") -> Iterator[tuple[str, Any]]:
         yield from commands(command, f"{name} {word}".strip())
 
 
+def test_every_command_prints_its_help() -> None:
+    for name, command in commands(typer.main.get_command(app)):
+        done = CliRunner().invoke(app, [*name.split(), "--help"])
+        assert done.exit_code == 0, (name, done.exception)
+        options = [each for each in command.params if each.param_type_name == "option" and not each.hidden]
+        assert [each.name for each in options if not each.help or each.opts[0] not in done.stdout] == [], name
+
+
 def test_every_command_that_connects_to_nodes_has_a_tls_option() -> None:
     without = set()
     for name, command in commands(typer.main.get_command(app)):
