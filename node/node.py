@@ -23,7 +23,7 @@ from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 from raftstorage.node.datadir.startup import open_durable_state, skip_terms
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
-from raftstorage.node.membership.bootstrap import resolve_identity
+from raftstorage.node.membership.bootstrap import check_member_list, resolve_identity
 from raftstorage.node.membership.discovery import discover_leader
 from raftstorage.node.membership.join import LearnerPromotion
 from raftstorage.node.monitoring.activity import ActivityRecorder
@@ -191,6 +191,7 @@ class Node:
         if tracing is not None:
             tracing.register_callbacks(driver)
         self._check_feature_level(driver.membership.level)
+        check_member_list(options, identity, driver.membership.addresses)
         driver.on_membership.append(self._on_membership_change)
         self.metrics.watch_driver(driver, identity, self._is_peer_reachable)
         peers.update(driver.membership.addresses)

@@ -135,11 +135,16 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
     found = directory.metadata
     if found is not None and found.identity.node_id:
         await _check_join_targets(directory, found.identity, options)
+        wanted = options.identity()
+        # The member list may have been edited since the cluster id was derived from it: see `check_member_list`.
+        # Only a directory of format 1 needs the original list, because it has not stored its members.
+        if found.identity.instance:
+            wanted = replace(wanted, cluster_id=options.cluster_id)
         if not options.rejoin:
-            return directory.claim(options.identity())
+            return directory.claim(wanted)
         if await _is_still_member(directory, found.identity, options):
             # The node may have rejoined under a different id than the one in its options.
-            return directory.claim(replace(options.identity(), node_id=0))
+            return directory.claim(replace(wanted, node_id=0))
         log.warning(
             "node %d has an empty log and was removed from the cluster or replaced; joining as a new member",
             found.identity.node_id,
@@ -168,6 +173,30 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
         f"{directory.path} is empty: use --member or --alone to bootstrap a cluster, --join to join "
         "one, or --standby to wait to be added"
     )
+
+
+def check_member_list(options: NodeOptions, identity: NodeIdentity, members: Mapping[int, str]) -> None:
+    """Compare `--member` with the stored addresses: the initial members, and the current `members`.
+
+    Raises DirectoryError if they have no address in common, unless the cluster id proves that the directory is the
+    intended one.
+    """
+    # A node that has just joined may not have received any members yet.
+    if not options.members or not members or options.identity().cluster_id == identity.cluster_id:
+        return
+    listed, stored = set(options.members.values()), ", ".join(sorted(members.values()))
+    if listed.isdisjoint([*identity.members.values(), *members.values()]):
+        raise DirectoryError(
+            f"{options.directory} belongs to cluster {identity.cluster_id}, whose members ({stored}) share no "
+            "address with --member. Check --dir and --member. If all nodes have moved, add "
+            f"--cluster-id {identity.cluster_id}"
+        )
+    if listed != set(members.values()):
+        log.warning(
+            "--member differs from the stored members (%s). Editing it does not add or remove members: use "
+            "`raftstorage member` for that",
+            stored,
+        )
 
 
 async def _check_join_targets(directory: NodeDirectory, identity: NodeIdentity, options: NodeOptions) -> None:
