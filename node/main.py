@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import typer
@@ -30,6 +31,7 @@ from raftstorage.node.process.runtime import (
 )
 from raftstorage.node.recover import recover
 from raftstorage.node.rpc.server import PortInUse
+from raftstorage.node.rpc.tls import Security
 from raftstorage.node.snapshots.install import InstallError
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import WalError
@@ -63,6 +65,9 @@ async def _serve(options: NodeOptions, versions: Versions, ready: str) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
+    # The default action would end the node, and systemd does not restart a service that SIGHUP has ended.
+    loop.add_signal_handler(signal.SIGHUP, log.warning, "ignoring SIGHUP: restart the node to change its options")
+    log.info("%s", _describe_directory(options.directory))
     stopping: asyncio.Task[object] = loop.create_task(stop.wait())
     if not await _start_unless_stopped(node, stopping):
         log.info("stopped during startup")
@@ -89,6 +94,13 @@ async def _serve(options: NodeOptions, versions: Versions, ready: str) -> None:
     await node.stop()
     finish_tracing()
     log.info("stopped")
+
+
+def _describe_directory(directory: Path) -> str:
+    state = (
+        "belongs to an existing node" if os.access(directory / "node.json", os.F_OK) else "is new, and has no data"
+    )
+    return f"the data directory {directory.absolute()} {state}"
 
 
 async def _start_unless_stopped(node: Node, stopping: asyncio.Task[Any]) -> bool:
@@ -156,6 +168,10 @@ def _run(flags: NodeFlags) -> None:
     if flags.ready not in ("json", "text"):
         raise OptionError(f"--ready {flags.ready!r} is not one of json, text")
     versions = parse_versions(flags.pretend_versions)
+    if flags.check:
+        Security.from_options(options)
+        sys.stdout.write(f"the options are valid; {_describe_directory(options.directory)}\n")
+        return
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     raise_open_files_limit()
     keep_freed_memory()

@@ -4,7 +4,6 @@ addresses.
 
 from __future__ import annotations
 
-import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftstorage.ops.errors import require_zodb
 from raftstorage.ops.terminal import echo
-from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.sites import BACKUP_PREFIX, backup_location, is_backup
 from raftstorage.proto.transport.tls import client_access
 
 if TYPE_CHECKING:
@@ -95,13 +94,11 @@ def normalize_site(site: str) -> str:
         if "?" in site:
             raise ValueError(f"invalid site {site}: give its addresses alone, without options")
         site = site.removeprefix(_URI_PREFIX).removesuffix("/")
-    elif site.startswith((BACKUP_PREFIX, "/", "./", "../", "~")) or "://" in site:
+    elif (location := backup_location(site)) is not None:
         from raftstorage.client.backup.locations import open_store
 
-        location = site.removeprefix(BACKUP_PREFIX)
-        if not re.split("[,/]", location)[0].isdigit():  # otherwise this is host:port, with a host named "backup"
-            location = open_store(location).name
-            return BACKUP_PREFIX + (location if "://" in location else str(Path(location).absolute()))
+        location = open_store(location).name
+        return BACKUP_PREFIX + (location if "://" in location else str(Path(location).absolute()))
     check_addresses(site)
     return site
 

@@ -32,6 +32,12 @@ class NodeFlags:
             "such as RAFTSTORAGE_NODE_TICK_MS. A flag overrides a variable, which overrides the file."
         ),
     ] = None
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check", help="Validate the options, the TLS files and the token file, and exit without starting."
+        ),
+    ] = False
     node_id: Annotated[
         int,
         typer.Option(

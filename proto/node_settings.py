@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import codecs
 import difflib
+import os
 import re
 import sys
 import tomllib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
+from raftstorage.proto.stores.locations import parse_location
+from raftstorage.proto.util.paths import expand_path
 from raftstorage.proto.util.text import parse_duration, parse_size
 
 VARIABLE_PREFIX = "RAFTSTORAGE_NODE_"
-CONFIG_FLAG = "--config"
+CONFIG_FLAG, CHECK_FLAG = "--config", "--check"
 
 #: Parsers for option values with units, keyed by the suffix of the option name.
 _UNIT_PARSERS: dict[str, Callable[[str], float]] = {"-bytes": parse_size, "-seconds": parse_duration}
@@ -22,6 +26,13 @@ _UNIT_PARSERS: dict[str, Callable[[str], float]] = {"-bytes": parse_size, "-seco
 _SERVICE_VARIABLE = re.compile(r"_(SERVICE_HOST|PORT)(_|$)")
 #: In a file, the values of these options are relative to the file's directory.
 _PATH_FLAGS = ("--dir", "--tls", "--tokens", "--follow-tls")
+#: The mutually exclusive ways for an empty node to find its cluster, each with the options that may accompany it.
+_BOOTSTRAP_FLAGS = {
+    "--member": {"--rejoin", "--ask"},
+    "--join": {"--rejoin", "--ask", "--learner"},
+    "--standby": set(),
+    "--alone": set(),
+}
 _TRUE_WORDS, _FALSE_WORDS = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 
 
@@ -85,19 +96,70 @@ def apply_settings(parameters: Iterable[Any], arguments: Sequence[str], environ:
     variable counts as unset, and an unknown variable causes a warning on stderr. Raises SettingsError if the file
     or a value is invalid.
     """
-    options = {each.opts[0]: each for each in parameters if not each.hidden and each.opts[0] != CONFIG_FLAG}
+    flag_only = (CONFIG_FLAG, CHECK_FLAG)
+    options = {each.opts[0]: each for each in parameters if not each.hidden and each.opts[0] not in flag_only}
     path = find_value(CONFIG_FLAG, arguments) or environ.get(variable_name(CONFIG_FLAG), "")
-    settings = _read_file(Path(path), options) if path else {}
-    settings |= _read_variables(environ, options)
-    given = {word.partition("=")[0] for word in arguments}
-    result = [word for flag, words in settings.items() if flag not in given for word in words]
+    in_file = _read_file(_expand_flag_path(CONFIG_FLAG, path), options) if path else {}
+    in_variables = _read_variables(environ, options)
+    settings = _without_overridden(in_file, {flag for flag, words in in_variables.items() if words}) | in_variables
+    settings = _without_overridden(settings, {word.partition("=")[0] for word in arguments})
+    result = [*(word for words in settings.values() for word in words), *_read_flags(arguments)]
+    if not (find_value("--member", result) or find_value("--advertise", result)):
+        # An overridden member list still has the address at which other nodes reach this node.
+        members = (in_file | in_variables).get("--member", [])
+        if address := find_member_address([*members, *result]):
+            result.insert(0, f"--advertise={address}")
+    return result
+
+
+def find_member_address(arguments: Sequence[str]) -> str:
+    """Return the address that `--member` gives to the node `--id`, or an empty string if there is none."""
+    members = dict(member.partition("=")[::2] for member in find_values("--member", arguments))
+    return members.get(find_value("--id", arguments), "")
+
+
+def _without_overridden(settings: Mapping[str, list[str]], flags: set[str]) -> dict[str, list[str]]:
+    """Return `settings` without the options that `flags`, which take precedence, replace or exclude."""
+    overridden = set(flags)
+    for chosen in flags & _BOOTSTRAP_FLAGS.keys():
+        overridden |= set(_BOOTSTRAP_FLAGS).union(*_BOOTSTRAP_FLAGS.values()) - _BOOTSTRAP_FLAGS[chosen]
+    return {flag: words for flag, words in settings.items() if flag not in overridden}
+
+
+def _read_flags(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the words of a command line without `--config`, and with paths expanded."""
     remaining = iter(arguments)
     for word in remaining:
-        if word.partition("=")[0] != CONFIG_FLAG:
-            result.append(word)
-        elif not (word.partition("=")[2] if "=" in word else next(remaining, "")):
-            raise SettingsError(f"{CONFIG_FLAG} requires the path of a TOML file")
-    return result
+        flag, equals, value = word.partition("=")
+        if flag not in (CONFIG_FLAG, *_PATH_FLAGS):
+            yield word
+        elif not (path := value if equals else next(remaining, "")):
+            raise SettingsError(
+                f"{flag} requires {'the path of a TOML file' if flag == CONFIG_FLAG else 'a path'}"
+            )
+        elif flag != CONFIG_FLAG:
+            path = str(_expand_flag_path(flag, path))
+            yield from [f"{flag}={path}"] if equals else [flag, path]
+
+
+def _expand_flag_path(flag: str, text: str) -> Path:
+    try:
+        return expand_path(text)
+    except ValueError as error:
+        raise SettingsError(f"{flag}: {error}") from None
+
+
+def _resolve_location(text: str, base: Path) -> str:
+    """Resolve the location of a blob store or backup against `base`, if it is a relative path.
+
+    Older releases resolved it against the working directory. A directory that exists only there is still used.
+    """
+    location = parse_location(text)
+    if isinstance(location, str) or location.is_absolute():
+        return text
+    path = expand_path(str(location), base)
+    is_older = os.access(location, os.F_OK) and not os.access(path, os.F_OK)
+    return str((location if is_older else path).absolute())
 
 
 def _read_variables(environ: Mapping[str, str], options: Mapping[str, Any]) -> dict[str, list[str]]:
@@ -195,7 +257,11 @@ def _to_flags(option: Any, value: object, base: Path) -> list[str]:
     if not text:
         return []
     if flag in _PATH_FLAGS:
-        return [f"{flag}={base / text}"]
+        return [f"{flag}={expand_path(text, base)}"]
+    if flag == "--blob-store":
+        return [f"{flag}={_resolve_location(text, base)}"]
+    if flag == "--follow" and (location := backup_location(text)):
+        return [f"{flag}={BACKUP_PREFIX}{_resolve_location(location, base)}"]
     if type(option.default) is int and not re.fullmatch(r"[+-]?\d+", text):
         raise ValueError(f"expected a whole number, not {value!r}")
     return [f"{flag}={text}"]

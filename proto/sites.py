@@ -18,3 +18,11 @@ def is_backup(site: str) -> bool:
     The location must be a URL or a full path, because a host may also be named "backup".
     """
     return site.startswith(BACKUP_PREFIX) and "/" in site and not _HOST_NAMED_BACKUP.match(site)
+
+
+def backup_location(site: str) -> str | None:
+    """Return the path or URL in a site that a user wrote, or None if the site is a cluster."""
+    is_location = site.startswith((BACKUP_PREFIX, "/", "./", "../", "~")) or "://" in site
+    location = site.removeprefix(BACKUP_PREFIX)
+    is_port = re.split("[,/]", location)[0].isdigit()  # host:port, with a host named "backup"
+    return location if is_location and not is_port and not site.startswith("raftstorage://") else None

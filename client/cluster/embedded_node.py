@@ -21,6 +21,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.channels import SOCKET_NAME, UNIX_PREFIX
 from raftstorage.proto.util.extras import MissingExtra, missing_extra_message
+from raftstorage.proto.util.paths import expand_path
 
 from .embedded_transport import Service
 from .loop import await_in_loop
@@ -49,7 +50,7 @@ class NodeHandle(Protocol):
 def embedded_directory(addresses: str | Iterable[str]) -> Path | None:
     """Return the directory of an `embedded:DIR` address, or None for network addresses.
 
-    Raises ValueError if the directory is missing from the address or is written as a URI.
+    Raises ValueError if the directory is missing from the address, or is written as a URI or with shell syntax.
     """
     if not isinstance(addresses, str) or not addresses.strip().startswith(SCHEME):
         return None
@@ -57,7 +58,7 @@ def embedded_directory(addresses: str | Iterable[str]) -> Path | None:
     path = re.sub(r"\?\w+=.*", "", location).removeprefix("//")
     if not path:
         raise ValueError("embedded: needs a directory, as in embedded:./data")
-    directory = Path(location).absolute()
+    directory = expand_path(location).absolute()
     # Older releases created databases at such paths, and those databases must still open.
     if _URI.match(location) and not os.access(directory / "node.json", os.F_OK):
         root = "" if path.startswith("/") else f" (embedded:/{path.removeprefix('./')} for an absolute path)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -18,7 +19,13 @@ from raftstorage.ops.options import JsonOption
 from raftstorage.ops.terminal import cli_command
 from raftstorage.proto.databases import split_database
 from raftstorage.proto.node_flags import node_command
-from raftstorage.proto.node_settings import VARIABLE_PREFIX, apply_settings, find_value, find_values
+from raftstorage.proto.node_settings import (
+    CHECK_FLAG,
+    VARIABLE_PREFIX,
+    apply_settings,
+    find_member_address,
+    find_value,
+)
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from typer.core import TyperCommand
@@ -119,13 +126,13 @@ def exec_node(args: Sequence[str]) -> NoReturn:
 def start_follower(site: str, args: Sequence[str]) -> None:
     """Start `raftstorage follow` as a child process that exits together with the node.
 
-    `args` are the options of `serve`. Raises ValueError or CommandError if `site` is invalid.
+    `args` are the options of `serve`. With --check, they are only validated. Raises ValueError or CommandError if
+    `site` is invalid.
     """
     site = normalize_site(site)
-    members = dict(member.partition("=")[::2] for member in find_values("--member", args))
     address = (
         find_value("--advertise", args)
-        or members.get(find_value("--id", args))
+        or find_member_address(args)
         or find_value("--listen", args)
         or DEFAULT_LISTEN_ADDRESS
     )
@@ -139,6 +146,10 @@ def start_follower(site: str, args: Sequence[str]) -> None:
         words.append("--all")
     if site_tls := find_value("--follow-tls", args):
         words += ["--site-tls", site_tls]
+    if CHECK_FLAG in args:
+        return
+    # The node survives SIGHUP, so its replication must survive too. The child process inherits this setting.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     command = [sys.executable, "-m", "raftstorage.ops.child", "raftstorage.ops.cli", *words]
     subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=sys.stderr.fileno())
 

@@ -15,6 +15,7 @@ from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.connect import open_objects
 from raftstorage.ops.options import ApplicationDatabaseOption, timeout_option
 from raftstorage.ops.terminal import cli_command, echo
+from raftstorage.proto.util.paths import expand_path
 
 EMBEDDED_LOCATION = re.compile(r"embedded:(.+)|raftstorage\+embedded://([^?]+).*")
 BANNER = """\
@@ -38,12 +39,15 @@ def shell(
     Uses IPython if it is installed. The working directory is added to the import path. If standard input is not a
     terminal, it is run as a script. Exits with status 1 if the script raises an exception.
     """
-    if not (command or read_only) and sys.stdin.isatty():
-        _confirm_creation(addresses)
+    new_directory = None if read_only else _find_new_directory(addresses)
+    if new_directory and not command and sys.stdin.isatty():
+        typer.confirm(f"There is no database in {new_directory}. Create one?", abort=True)
     sys.path.insert(0, "")
     with open_objects(addresses, wait_timeout, read_only=read_only) as db:
         import transaction
 
+        if new_directory:
+            echo(f"created an empty database in {new_directory.absolute()}", err=True)
         with db.connect() as connection:
             names = {"root": connection.root, "connection": connection, "db": db, "transaction": transaction}
             try:
@@ -59,14 +63,13 @@ def shell(
                 transaction.abort()
 
 
-def _confirm_creation(database: str) -> None:
-    """Ask before a missing or empty directory becomes a database, because its name may be mistyped."""
+def _find_new_directory(database: str) -> Path | None:
+    """Return the directory of an embedded database that does not exist yet. Its name may be mistyped."""
     embedded = EMBEDDED_LOCATION.fullmatch(database.strip())
     if embedded is None:
-        return
-    directory = Path(embedded[1] or embedded[2]).expanduser()
-    if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-        typer.confirm(f"There is no database in {directory}. Create one?", abort=True)
+        return None
+    directory = expand_path(embedded[1] or embedded[2])
+    return None if (directory / "node.json").exists() else directory
 
 
 def _run_script(source: str, name: str, names: dict[str, Any]) -> None:

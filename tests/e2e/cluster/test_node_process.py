@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import resource
 import secrets
@@ -88,6 +89,40 @@ def test_a_port_in_use_is_status_4_for_a_joining_node(node: OneNode, enters: lis
     assert process.returncode == 4
     assert f"cannot listen on {node.address}" in err
     assert "in use" in err
+
+
+def test_check_validates_the_options_without_starting(node: OneNode) -> None:
+    process = node.popen("--check")
+    out, _ = process.communicate(timeout=SECONDS)
+    assert (process.returncode, f"{node.directory} is new" in out) == (0, True)
+    assert node.run("--check", "--tick-ms=0")[0] == 2
+    assert node.run("--check", f"--tls={node.directory}")[0] == 2
+    assert not node.directory.exists()
+
+
+def test_a_node_survives_sighup(node: OneNode) -> None:
+    process = node.start()
+    os.kill(process.pid, signal.SIGHUP)
+    wait_until_leading(node.address)
+    status, log = node.stop(process)
+    assert (status, "ignoring SIGHUP" in log, f"{node.directory} is new" in log) == (0, True, True)
+
+
+def test_an_edited_member_list_must_share_an_address_with_the_stored_members(node: OneNode, nobody: str) -> None:
+    node.stop(node.start())
+    for more in ([], ["--rejoin"]):
+        status, log = node.stop(node.start(f"--member=2={nobody}", *more))
+        assert (status, "--member differs from the stored members" in log) == (0, True)
+    assert node.run(f"--cluster-id={'1' * 32}")[0] == 5
+
+    node.address = f"127.0.0.1:{free_ports(1)[0]}"
+    status, line = node.run()
+    assert (status, "share no address" in line) == (5, True)
+    process = node.start(*line.split()[-2:])  # the --cluster-id that the message suggests
+    wait_until_leading(node.address)
+    commit_something(node.address)
+    node.stop(process)
+    assert node.stop(node.start())[0] == 0, "the membership now has the new address"
 
 
 def test_another_nodes_directory_is_status_5(node: OneNode) -> None:

@@ -5,8 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import typer.main
+from raftstorage.client.cluster.embedded_node import embedded_directory
 from raftstorage.node.main import build_options
 from raftstorage.node.options import NodeOptions
+from raftstorage.ops.cli import app
 from raftstorage.proto.node_flags import node_command
 from raftstorage.proto.node_settings import SettingsError, apply_settings
 
@@ -67,3 +70,62 @@ def test_unknown_variables_cause_a_warning_unless_kubernetes_sets_them(
 def test_an_error_names_the_line_and_the_cause(tmp_path: Path, line: bytes, message: str) -> None:
     with pytest.raises(SettingsError, match=message):
         parse(tmp_path, CONFIG.encode() + line + b"\n")
+
+
+def test_a_way_to_find_the_cluster_overrides_the_other_ways(tmp_path: Path) -> None:
+    content = CONFIG.encode() + b'listen = "0.0.0.0:7441"'
+    for options in (parse(tmp_path, content, "--join", "b:7441"), parse(tmp_path, content, JOIN="b:7441")):
+        assert (options.members, options.join, options.rejoin) == ({}, ("b:7441",), True)
+        assert options.advertised == "a:7441"
+    assert not parse(tmp_path, content, "--standby").rejoin
+    assert parse(tmp_path, content, STANDBY="false").members
+    assert not parse(tmp_path, content, "--member=1=c:1", JOIN="b:1", LEARNER="true").learner
+
+
+def test_a_tilde_is_expanded_unless_the_literal_path_exists(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+
+    def directories():
+        found = [
+            parse(tmp_path, CONFIG.replace('"data"', '"~/data"').encode()),
+            parse(tmp_path, CONFIG.encode(), DIR="~/data"),
+            parse(tmp_path, CONFIG.encode(), "--dir", "~/data"),
+        ]
+        return {embedded_directory("embedded:~/data"), *(each.directory.absolute() for each in found)}
+
+    assert directories() == {tmp_path / "home/data"}
+    (tmp_path / "~/data").mkdir(parents=True)
+    assert directories() == {tmp_path / "~/data"}
+
+
+@pytest.mark.parametrize("path", ['"/srv/data"', "'data'", "$HOME/data", "srv/${USER}/data", "~no-such-user/data"])
+def test_shell_syntax_is_refused_unless_the_literal_path_exists(tmp_path: Path, monkeypatch, path: str) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SettingsError, match="RAFTSTORAGE_NODE_DIR: cannot use the path"):
+        parse(tmp_path, CONFIG.encode(), DIR=path)
+    with pytest.raises(SettingsError, match="--dir: cannot use the path"):
+        parse(tmp_path, CONFIG.encode(), f"--dir={path}")
+    Path(path).mkdir(parents=True)
+    assert parse(tmp_path, CONFIG.encode(), DIR=path).directory == Path(path)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "expected"),
+    [
+        ("blob-store", "blobs", "{}/etc/blobs"),
+        ("blob-store", "older", "{}/older"),
+        ("blob-store", "s3://bucket/blobs", "s3://bucket/blobs"),
+        ("follow", "backup:copy", "backup:{}/etc/copy"),
+        ("follow", "./copy", "backup:{}/etc/copy"),
+        ("follow", "backup:7441/shop", "backup:7441/shop"),
+        ("follow", "raftstorage://a:1", "raftstorage://a:1"),
+    ],
+)
+def test_a_location_is_relative_to_the_file(tmp_path: Path, monkeypatch, key, value, expected) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("etc", "older"):
+        Path(name).mkdir()
+    Path("etc/node.toml").write_text(f'{key} = "{value}"')
+    parameters = typer.main.get_command(app).commands["serve"].params
+    assert apply_settings(parameters, ["--config=etc/node.toml"], {}) == [f"--{key}={expected.format(tmp_path)}"]

@@ -32,7 +32,7 @@ def test_scripts_and_commands(db_address: str, capsys: pytest.CaptureFixture[str
         return done.exit_code, done.stdout, done.stderr
 
     make = "import cars_of_the_shell as cars; root['car'] = cars.Car(); root.car.x = 1; transaction.commit()"
-    assert shell("-c", make) == (0, "", "")
+    assert shell("-c", make) == (0, "", f"created an empty database in {Path.cwd() / 'data'}\n")
     code, out, err = shell(script="def show():\n    print(root.car.x, db, __name__)\nshow()\nroot.car.x = 2\n")
     assert (code, out) == (0, f"1 <Database 'unnamed' on embedded:{Path.cwd() / 'data'}> __main__\n")
     assert err == "uncommitted changes were discarded: call transaction.commit() to save changes\n"
