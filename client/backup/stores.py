@@ -52,3 +52,4 @@ class DirectoryStore(directory.DirectoryStore):
 
 class BucketStore(bucket.BucketStore):
     purpose = _BACKUP
+    variable_prefix = "RAFTSTORAGE_BACKUP_"

@@ -13,7 +13,7 @@ from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.backups.restore import download_blob
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload
-from raftstorage.proto.stores.interface import Store
+from raftstorage.proto.stores.interface import Archived, Store
 from raftstorage.proto.tids import next_tid
 
 log = logging.getLogger(__name__)
@@ -38,9 +38,17 @@ def repair(store: Store, blob: OffloadedBlob, backups: Sequence[Archive], *, dry
             with file:
                 if _measure(file) == (blob.size, blob.crc32c):
                     if not dry_run:
-                        upload(store, blob, file)
+                        _replace_object(store, blob, file)
                     return True
     return False
+
+
+def _replace_object(store: Store, blob: OffloadedBlob, file: IO[bytes]) -> None:
+    try:
+        upload(store, blob, file)
+    except Archived:  # Azure accepts no multipart upload over an archived object. The backup's copy is verified.
+        store.remove(str(blob.key))
+        upload(store, blob, file)
 
 
 def _find_copies(archive: Archive, blob: OffloadedBlob) -> Iterator[BlobInfo]:

@@ -20,6 +20,7 @@ from urllib.parse import quote
 from raftstorage.proto.util.extras import missing_extra_message
 
 from .interface import BLOB_STORE, Exists, File, Missing, Refused, StoreError, Unavailable, Writer
+from .settings import find_bucket_region, read_overrides, to_obstore_config
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -56,8 +57,9 @@ _METADATA_PATHS = ("/latest/api/token", "/latest/meta-data/", "/computeMetadata/
 _TRANSIENT_CLIENT_ERRORS = ("code: 408", "code: 429", "RequestTimeout<")
 #: Error codes of S3 and Azure for reading an object that is in an archive storage class.
 _ARCHIVED = re.compile(r"InvalidObjectState|BlobArchived|BlobBeingRehydrated")
-#: S3 reports a failed deletion inside a 200 response. The codes in `_TRANSIENT_CODES` are worth a retry.
-_FAILED_DELETION = re.compile(r"DeleteObjects request failed for key .*\(code: (\w+)\)", re.DOTALL)
+#: A failed deletion is reported inside a successful response: by S3 with an error code, by Azure with a status.
+_FAILED_DELETION = re.compile(r"(?:DeleteObjects|Bulk delete) request failed for key .*\(code: (\w+)\)", re.DOTALL)
+_TRANSIENT_STATUS = re.compile(r"408|429|5\d\d")
 _TRANSIENT_CODES = ("InternalError", "ServiceUnavailable", "SlowDown", "OperationAborted", "RequestTimeout")
 _SINGLE_WRITER_ADVICE = (
     "Make sure that only one backup or prune command writes to this location at a time, and set "
@@ -85,6 +87,8 @@ class BucketStore:
 
     can_be_unmounted = False
     purpose = BLOB_STORE
+    #: Variables with this prefix replace those without it, so that one process can use two accounts or providers.
+    variable_prefix = ""
 
     def __init__(self, url: str, retry_policy: tuple[float, float, int] | None = None) -> None:
         scheme, _, rest = url.partition(":")
@@ -94,32 +98,43 @@ class BucketStore:
             raise self.purpose.error(f"invalid {self.purpose.noun} location {url}: use a directory, or {known}")
         self.name = f"{scheme}://{'/'.join(names)}"
         self._no_credentials_message = f"no credentials found: set {_CREDENTIAL_HINTS[scheme]}"
-        is_metadata_disabled = os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
-        if scheme == "s3" and is_metadata_disabled and not any(map(os.environ.get, _CREDENTIAL_VARIABLES)):
+        try:
+            overrides = read_overrides(scheme, self.variable_prefix)
+        except ValueError as error:
+            raise self.purpose.error(f"{self.name}: {error}") from None
+        variables = os.environ | overrides
+        is_metadata_disabled = variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
+        if scheme == "s3" and is_metadata_disabled and not any(map(variables.get, _CREDENTIAL_VARIABLES)):
             raise self.purpose.error(f"{self.name}: {self._no_credentials_message}")
         try:
             import obstore
-            from obstore.store import from_url
         except ImportError:
             raise self.purpose.error(
                 missing_extra_message(f"{self.name}: a {self.purpose.noun} in an object store", "backup")
             ) from None
         self._obstore = obstore
-        self._is_single_writer = scheme == "s3" and os.environ.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
+        self._is_single_writer = scheme == "s3" and variables.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
         self._has_conditional_put = False  # set once the first `create` has confirmed support
+        self._config: dict[str, Any] = to_obstore_config(overrides)
         # S3 requires a checksum for every upload to a bucket with a default Object Lock retention.
-        config: dict[str, Any] = {}
-        if scheme == "s3" and os.environ.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
-            config["checksum_algorithm"] = "sha256"
-        plain = any(os.environ.get(name, "").startswith("http://") for name in _ENDPOINTS)
-        address = f"{scheme}://{'/'.join([names[0], *map(quote, names[1:])])}"
+        if scheme == "s3" and variables.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
+            self._config["checksum_algorithm"] = "sha256"
+        self._allows_http = any(variables.get(name, "").startswith("http://") for name in _ENDPOINTS)
+        self._url = f"{scheme}://{'/'.join([names[0], *map(quote, names[1:])])}"
+        self._retry_policy = retry_policy
+        self._create_clients()
+
+    def _create_clients(self) -> None:
+        from obstore.store import from_url
+
+        retry_policy = self._retry_policy
 
         def store(seconds: float, most: float, tries: int) -> Any:
             return from_url(
-                address,
-                client_options={"timeout": timedelta(seconds=seconds), "allow_http": plain},
+                self._url,
+                client_options={"timeout": timedelta(seconds=seconds), "allow_http": self._allows_http},
                 retry_config={"max_retries": tries, "retry_timeout": timedelta(seconds=most)},
-                **config,
+                **self._config,
             )
 
         try:
@@ -134,6 +149,22 @@ class BucketStore:
                     "supported. Use a service account key, or the identity of a GKE pod or a machine"
                 )
             raise self.purpose.error(f"{self.name}: {reason}") from error
+
+    def _read_in_region(self, read: Callable[[], T]) -> T:
+        """Call `read`, and call it again in the bucket's region if that is not the configured region.
+
+        Every command reads a store before it writes, so writes need no such retry.
+        """
+        try:
+            return _call(read)
+        except self._obstore.exceptions.GenericError as error:
+            region = _call(find_bucket_region, str(error))
+            if not region:
+                raise
+        log.info("%s is in the region %s", self.name, region)
+        self._config["aws_region"] = region
+        self._create_clients()
+        return _call(read)
 
     @contextmanager
     def open_writer(self, name: str, size_hint: int = 0) -> Iterator[Writer]:
@@ -251,7 +282,11 @@ class BucketStore:
             return b""
         with self._errors(name):
             try:
-                return bytes(_call(self._obstore.get_range, self._store, name, start=start, length=size))
+                return bytes(
+                    self._read_in_region(
+                        lambda: self._obstore.get_range(self._store, name, start=start, length=size)
+                    )
+                )
             except self._obstore.exceptions.GenericError as error:
                 # The file ends at or before `start`. Azurite sends an empty range instead of status 416.
                 text = str(error)
@@ -274,7 +309,7 @@ class BucketStore:
     def stat(self, name: str) -> File | None:
         try:
             with self._errors(name):
-                return _file(_call(self._obstore.head, self._store, name))
+                return _file(self._read_in_region(lambda: self._obstore.head(self._store, name)))
         except Missing:
             return None
         except StoreError as error:
@@ -306,10 +341,16 @@ class BucketStore:
 
     def _list(self, directory: str, offset: str | None = None) -> Iterator[File]:
         """List everything below `directory`, in the store's order. Some stores ignore `offset`."""
-        pages = self._obstore.list(self._store, directory or None, offset=offset)
-        while page := _call(next, pages, None):
+
+        def start_listing() -> tuple[Any, Any]:
+            pages = self._obstore.list(self._store, directory or None, offset=offset)
+            return pages, next(pages, None)
+
+        pages, page = self._read_in_region(start_listing)
+        while page:
             self._store = self._long_timeout_store
             yield from map(_file, page)
+            page = _call(next, pages, None)
 
     def _stream_sorted(self, listing: Iterator[File], prefix: str, latest: str) -> Iterator[File]:
         """Continue a sorted listing after the name `latest`, and resume it if a response is interrupted."""
@@ -336,7 +377,7 @@ class BucketStore:
                 listing, resumed_at = self._list(prefix.rpartition("/")[0], latest), latest
 
     def _list_top_level(self) -> Any:
-        return _retry_listing(lambda: _call(self._obstore.list_with_delimiter, self._store))
+        return _retry_listing(lambda: self._read_in_region(lambda: self._obstore.list_with_delimiter(self._store)))
 
     def names(self) -> list[str]:
         with self._errors(""):
@@ -395,9 +436,8 @@ class BucketStore:
                 "it, set SSL_CERT_FILE to the path of the CA's certificate"
             )
         if deletion := _FAILED_DELETION.search(text):
-            return (self.purpose.unavailable if deletion[1] in _TRANSIENT_CODES else self.purpose.refused)(
-                f"{where}: {reason}"
-            )
+            is_transient = deletion[1] in _TRANSIENT_CODES or bool(_TRANSIENT_STATUS.fullmatch(deletion[1]))
+            return (self.purpose.unavailable if is_transient else self.purpose.refused)(f"{where}: {reason}")
         if status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_IMPLEMENTED) and "checksum" in reason.lower():
             return self.purpose.error(
                 f"{where}: {reason}. Uploads carry a SHA-256 checksum, which Object Lock requires, unless "

@@ -37,6 +37,7 @@ class Fault(NamedTuple):
         delay: Seconds to wait.
         body: Replaces the generated error document.
         dropped_header: A request header that is not forwarded to the store.
+        headers: Response headers to send with `status`.
     """
 
     status: int = 0
@@ -46,6 +47,7 @@ class Fault(NamedTuple):
     delay: float = 0.0
     body: str = ""
     dropped_header: str = ""
+    headers: Mapping[str, str] = {}
 
 
 class ObjectStore:
@@ -102,7 +104,7 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(size)
         if fault.status:
             document = fault.body or _ERROR.format(fault.code, f"{fault.code} it is")
-            self._respond(fault.status, {}, document.encode())
+            self._respond(fault.status, dict(fault.headers), document.encode())
             return
         connection = http.client.HTTPConnection(*store.behind)
         dropped = ("connection", fault.dropped_header)

@@ -1,0 +1,64 @@
+"""Buckets in other regions and accounts, and Azure's refusals. The stores are mocks on loopback."""
+
+from __future__ import annotations
+
+from io import BytesIO
+from types import SimpleNamespace
+
+import google_crc32c
+import pytest
+from raftstorage.client.backup.locations import open_store
+from raftstorage.ops.tier import repair
+from raftstorage.proto.stores.directory import DirectoryStore
+from raftstorage.proto.stores.interface import Archived, Refused, StoreError, Unavailable
+from raftstorage.proto.stores.locations import open_blob_store
+
+from tests.unit.ops.backups.object_store import Fault
+
+
+def test_every_kind_of_first_read_finds_the_region(bucket, s3):
+    open_store(bucket).create("file", b"data")
+    moved = Fault(301, "PermanentRedirect", headers={"x-amz-bucket-region": "eu-west-1"})
+    s3.choose_fault = lambda request: None if "/eu-west-1/" in request.headers.get("authorization", "") else moved
+    assert open_store(bucket).read("file", 0, 4) == b"data"
+    assert open_store(bucket).stat("file").size == 4
+    assert open_store(bucket).names() == ["file"]
+    open_blob_store(bucket).create("new", b"data")
+    assert [each.name for each in open_store(bucket).files("")] == ["file", "new"]
+
+
+def test_prefixed_variables_apply_only_to_backups(bucket, s3, monkeypatch):
+    monkeypatch.setenv("RAFTSTORAGE_BACKUP_AWS_ACCESS_KEY_ID", "other")
+    monkeypatch.setenv("RAFTSTORAGE_BACKUP_AWS_ENDPOINT_URL", f"{s3.url}/elsewhere")
+    monkeypatch.setenv("RAFTSTORAGE_BACKUP_AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
+    open_store(bucket).stat("file")
+    open_blob_store(bucket).stat("file")
+    backup, blobs = s3.requests
+    assert "=other/" in backup.headers["authorization"] and backup.path.startswith("/elsewhere/")
+    assert "=key/" in blobs.headers["authorization"] and blobs.path.startswith("/bucket-")
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
+    with pytest.raises(StoreError, match="belongs to other keys"):
+        open_store(bucket)
+
+
+@pytest.mark.parametrize("status", [403, 409, 412, 429, 503])
+def test_a_deletion_that_azure_refuses_is_not_an_outage(bucket, s3, monkeypatch, status):
+    for name, value in {"ACCOUNT_NAME": "dummy", "ACCOUNT_KEY": "ZHVtbXk=", "ENDPOINT": f"{s3.url}/dummy"}.items():
+        monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
+    body = f"--b\r\nContent-Type: application/http\r\nContent-ID: 0\r\n\r\nHTTP/1.1 {status} No\r\n\r\n--b--\r\n"
+    s3.choose_fault = lambda _: Fault(202, body=body, headers={"Content-Type": "multipart/mixed; boundary=b"})
+    with pytest.raises(Refused if status < 429 else Unavailable):
+        open_store("az://container/site").remove("file")
+
+
+def test_repair_replaces_an_archived_object_that_cannot_be_overwritten(tmp_path):
+    class MockArchiveTier(DirectoryStore):
+        def open_writer(self, name, size_hint=0):
+            if self.stat(name):
+                raise Archived(name)
+            return super().open_writer(name, size_hint)
+
+    (tmp_path / "key").write_bytes(b"cold")
+    blob = SimpleNamespace(key="key", size=4, crc32c=google_crc32c.value(b"warm"))
+    repair._replace_object(MockArchiveTier(tmp_path), blob, BytesIO(b"warm"))
+    assert (tmp_path / "key").read_bytes() == b"warm"
