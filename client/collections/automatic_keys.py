@@ -32,7 +32,17 @@ def automatic_key(member: Any, name: str, find_key: Callable[[], int]) -> Iterat
 
 def allocate_key(index_set: IndexSet, name: str) -> int:
     """Return the next number that no member has. Members may have keys that were set explicitly or imported."""
+    is_ready = index_set.indexes[name].is_ready
+    numbers = _unindexed_numbers(index_set, name)
+    return next(number for number in numbers if is_ready or number not in index_set.collection)
+
+
+def number_member(index_set: IndexSet, member: Any, name: str) -> None:
+    """Give a key to a member that predates the automatic key. The index must contain all existing keys."""
+    state_of(member)[name] = next(_unindexed_numbers(index_set, name))  # works without the member's class too
+    member._p_changed = True
+
+
+def _unindexed_numbers(index_set: IndexSet, name: str) -> Iterator[int]:
     numbers = map(int.from_bytes, iter(index_set.jar.snapshot.storage.new_oid, None))
-    if index_set.indexes[name].is_ready:  # A lookup by key would examine every member that has been changed.
-        return next(number for number in numbers if sort_key(number) not in index_set.trees[name])
-    return next(number for number in numbers if number not in index_set.collection)
+    return (number for number in numbers if sort_key(number) not in index_set.trees[name])

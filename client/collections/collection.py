@@ -43,6 +43,7 @@ from .declared import (
     dropped_constraints,
     each,
     has_none_as_default,
+    is_left_to_rebuild,
     key_index_name,
     parse_declaration,
 )
@@ -182,7 +183,7 @@ class Collection(Persistent, Generic[Member]):  # type: ignore[misc]
             if not is_new:
                 require_index_state_stored(member)
                 require_stored_attributes(index_set, member, self._indexes.values())
-            after = self.indexed_values(member)
+            after = self.indexed_values(member, is_complete=True)
             if not is_new:
                 require_unused(index_set, member_id, after)
             maintenance.insert_unique_entries(index_set, member, after)
@@ -634,16 +635,28 @@ class Collection(Persistent, Generic[Member]):  # type: ignore[misc]
                 self._p_jar.flush()
                 self._p_jar.cache.minimize()
 
-    def indexed_values(self, member: Any) -> IndexEntries:
-        """Return the values that the indexes should record for a member, by index name."""
-        state = state_of(member)
+    def indexed_values(self, member: Any, *, is_complete: bool = False) -> IndexEntries:
+        """Return the values that the indexes should record for a member, by index name.
+
+        The result depends on the declaration, so the transaction will conflict with a concurrent `declare`. Unless
+        `is_complete` is true, the result omits new indexes to which only `rebuild` may add the member.
+        """
+        state, connection = state_of(member), self._p_jar
         state.update(self.defaults(member))
+        if self._p_oid not in connection.read_set.serials:
+            connection.readCurrent(self)
         found = {}
         for name, index in self._indexes.items():
             for attribute in index.attributes:
                 value = state.get(attribute)
                 if type(value) not in SCALAR_TYPES:
                     references.track_references(self, value, member, name, index)
+            if not index.is_ready:
+                connection.read_set.add_exclusive(member)  # never merge with the change that `rebuild` makes
+                if not is_complete and is_left_to_rebuild(
+                    index, state, entries_of(member).get(self._id, {}).get(name)
+                ):
+                    continue
             found[name] = index.indexed_value(state)
         return found
 

@@ -19,7 +19,18 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client.objects.index_state import TEXT_INDEX
 
 from .collation import readable_text
-from .sort_keys import COMPOSITE, NONE, OBJECT, TEXT, Key, display_value, ignore_case, search_key, sort_key
+from .sort_keys import (
+    COMPOSITE,
+    NONE,
+    OBJECT,
+    TEXT,
+    Key,
+    display_value,
+    has_none,
+    ignore_case,
+    search_key,
+    sort_key,
+)
 
 SORTED, UNIQUE, REQUIRED, EACH, TEXTS = "sorted", "unique", "key", "each", "text"
 #: Value types that cannot refer to other objects.
@@ -203,6 +214,19 @@ class IndexV2(NamedTuple):
 
 
 AnyIndex = Index | IndexV2
+
+
+def is_left_to_rebuild(index: AnyIndex, state: Mapping[str, Any], recorded: Any) -> bool:
+    """Return whether a changed member stays out of an index that is not ready, until `rebuild` adds it.
+
+    A member that predates an index may violate its constraints, and must remain editable. `recorded` is the
+    member's entry under the index's name, if any. It may come from an earlier declaration.
+    """
+    try:
+        index.indexed_value(state)
+    except TypeError:
+        return recorded is None or (index.kind == REQUIRED and has_none(recorded))
+    return recorded is None and index.is_unique
 
 
 def is_multivalued(value: object) -> bool:

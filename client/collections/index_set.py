@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from raftstorage.client.objects.index_state import IndexEntries
 
-from .declared import AnyIndex, IndexV2
+from .declared import REQUIRED, UNIQUE, AnyIndex, IndexV2
 
 Member_co = TypeVar("Member_co", covariant=True)
 
@@ -40,9 +40,10 @@ class IndexSet(NamedTuple):
     def by_attribute(self) -> IndexSet:
         """Return the set with each index under the name of its attribute, and without composite indexes.
 
-        An attribute that occurs only in composite indexes gets an index that is not ready and has no tree.
+        An attribute that occurs only in composite indexes gets an index that is not ready and has no tree. A key
+        that is not ready becomes a unique index, because members may still lack the key.
         """
-        if not any(type(index) is IndexV2 for index in self.indexes.values()):
+        if not any(type(index) is IndexV2 or not index.is_ready for index in self.indexes.values()):
             return self
         indexes: dict[str, AnyIndex] = {}
         trees = {}
@@ -54,6 +55,8 @@ class IndexSet(NamedTuple):
             else:
                 attribute = index.attributes[0] if isinstance(index, IndexV2) else name
                 indexes[attribute], trees[attribute] = index, self.trees[name]
+                if index.kind == REQUIRED and not index.is_ready:
+                    indexes[attribute] = index._replace(kind=UNIQUE)
         return self._replace(indexes=indexes, trees=trees)
 
     def composites(self) -> list[tuple[IndexV2, Any]]:
@@ -77,7 +80,7 @@ class IndexedCollection(Protocol[Member_co]):
 
     def defaults(self, member: Any) -> dict[str, Any]: ...
 
-    def indexed_values(self, member: Any) -> IndexEntries: ...
+    def indexed_values(self, member: Any, *, is_complete: bool = False) -> IndexEntries: ...
 
     def remove_members(self, members: Sequence[Any]) -> None: ...
 

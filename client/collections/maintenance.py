@@ -13,7 +13,7 @@ from .index_set import IndexSet
 from .index_trees import Entries, Uniques, as_keys, unique_key
 from .references import require_unreferenced
 from .tokenizer import word_weights
-from .unique import check_unique
+from .unique import check_unique, claimed_keys
 
 if TYPE_CHECKING:
     from raftstorage.client.objects.index_update import IndexDelta
@@ -24,7 +24,7 @@ def update_indexes(index_set: IndexSet, changes: Sized[IndexDelta]) -> None:
     for member, _, after in changes:
         if after is None:
             require_unreferenced(index_set, member)
-    check_unique(index_set, [(int.from_bytes(member._p_oid), after) for member, _, after in changes])
+    check_unique(index_set, [claimed_keys(index_set, *change) for change in changes])
     index_set.jar.indexing.materialize_cursors(index_set.collection_id)
     index_set.jar.readCurrent(index_set.collection)  # conflict with a concurrent change of the declaration
     for member, before, after in changes:  # Remove old entries first, to free unique values for other members.
@@ -73,14 +73,18 @@ def repair_member(index_set: IndexSet, member: Any) -> None:
     )
     entries = entries_of(member)
     has_defaults = bool(index_set.collection.defaults(member))
-    before, after = entries.get(index_set.collection_id, {}), index_set.collection.indexed_values(member)
+    before = entries.get(index_set.collection_id, {})
+    after = index_set.collection.indexed_values(member, is_complete=True)
     check_unique(index_set, [(member_id, after)])
     _remove_entries(index_set, member_id, before, after)
     insertions: dict[str, list[Any]] = {name: [] for name in index_set.trees}
     _collect_missing_entries(index_set, member_id, dict.fromkeys(after), after, insertions)
     for name, found in insertions.items():
         index_set.trees[name].update(found)
-    if before != after or has_defaults:
+    # A transaction that is already open cannot see the new entries, and would not remove them. Storing the member
+    # makes that transaction conflict.
+    is_filling = not all(index.is_ready for index in index_set.indexes.values())
+    if before != after or has_defaults or is_filling:
         set_entries(member, {**entries, index_set.collection_id: after})
         member._p_changed = True
     elif any(insertions.values()):  # conflict with a concurrent change of the member

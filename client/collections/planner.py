@@ -131,7 +131,7 @@ class QueryContext:
 
     def require_attribute(self, name: str) -> None:
         """Raise AttributeError if the collection has members, but none of them has the attribute."""
-        if self.has_index(name) or any(name in index.attributes for index, _ in self.composites):
+        if name in self.indexes:
             return
         names: set[str] = set()
         members = (

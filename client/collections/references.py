@@ -86,6 +86,7 @@ def require_unreferenced(index_set: IndexSet, member: Any) -> None:
         protecting = other.index_set()
         tree = protecting.trees.get(name)
         if tree is None or not protecting.indexes[name].protects:
+            index_set.jar.readCurrent(other)  # conflict if the foreign key is declared again
             continue
         ends = (OBJECT, member._p_oid, 0), (OBJECT, member._p_oid, 1 << 64)
         if any(True for _ in tree.keys(*ends)):

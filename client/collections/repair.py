@@ -8,10 +8,11 @@ from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.objects.error_context import format_object
-from raftstorage.client.objects.index_state import TEXT_INDEX, entries_of
+from raftstorage.client.objects.index_state import TEXT_INDEX, entries_of, state_of
 from raftstorage.proto.util.text import format_count
 
 from .attributes import describe_unstored
+from .automatic_keys import number_member
 from .errors import NotUnique
 from .index_set import IndexSet
 from .index_trees import Entries, Uniques, as_keys, leaf_of, unique_key
@@ -129,9 +130,15 @@ def rebuild(run: Callable[[Callable[[Connection], Any]], Any], oid: bytes) -> No
         while begin is not None:
             begin = run(partial(_remove_stale_batch, oid, name, begin, _batch_sizes()))
     duplicates: dict[int, str] = {}
-    last: int | None = -1
-    while last is not None:
-        last = run(partial(_repair_batch, oid, last, duplicates, _batch_sizes()))
+    # Automatic keys are assigned in a second pass, when the index has all keys that members already had.
+    for assigns_keys in (False, True):
+        last: int | None = -1
+        is_complete = True
+        while last is not None:
+            last, has_skipped = run(partial(_repair_batch, oid, last, duplicates, assigns_keys, _batch_sizes()))
+            is_complete = is_complete and not has_skipped
+        if is_complete:
+            break
     run(partial(_finish, oid, trees, not duplicates))
     if duplicates:
         raise NotUnique(
@@ -156,16 +163,33 @@ def _begin(oid: bytes, connection: Connection) -> dict[str, bytes]:
 
 
 def _repair_batch(
-    oid: bytes, last: int, duplicates: dict[int, str], sizes: Iterator[int], connection: Connection
-) -> int | None:
-    """Repair the next batch of members after the id `last`. Returns its last id, or None at the end."""
+    oid: bytes,
+    last: int,
+    duplicates: dict[int, str],
+    assigns_keys: bool,
+    sizes: Iterator[int],
+    connection: Connection,
+) -> tuple[int | None, bool]:
+    """Repair the next batch of members after the id `last`.
+
+    Returns its last id, or None at the end, and whether members were skipped because they need an automatic key.
+    """
     collection = connection.get(oid)
     members = _next_members(collection.index_set(), last, next(sizes))
+    automatic, has_skipped = collection.automatic_key_attribute, False
     for member_id, member in members:
         member._p_activate()
         duplicates.pop(member_id, None)  # recorded by an earlier attempt of this transaction
+        if automatic is not None and state_of(member).get(automatic) is None:
+            if not assigns_keys:
+                has_skipped = True
+                continue
+            number_member(collection.index_set(), member, automatic)
         try:
             collection.repair_member(member)
+        except TypeError as error:
+            named = format_object(type(member), member._p_oid)
+            raise TypeError(f"{error}. Correct {named} or the declaration, and rebuild again") from error
         except NotUnique as error:
             duplicates[member_id] = str(error)
     connection.flush()
@@ -173,7 +197,7 @@ def _repair_batch(
     # repairs. Without touched members, it raises ConflictError, and the batch is repeated.
     connection.indexing.touched.clear()
     connection.cache.minimize()
-    return members[-1][0] if members else None
+    return members[-1][0] if members else None, has_skipped
 
 
 def _remove_stale_batch(oid: bytes, name: str, begin: Any, sizes: Iterator[int], connection: Connection) -> Any:

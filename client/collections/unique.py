@@ -33,6 +33,19 @@ def check_unique(index_set: IndexSet, changed: Sequence[tuple[int | None, IndexE
             seen.add(key)
 
 
+def claimed_keys(
+    index_set: IndexSet, member: Any, before: IndexEntries | None, after: IndexEntries | None
+) -> tuple[int, IndexEntries | None]:
+    """Return the pair that `check_unique` needs for a change, without duplicates that predate their constraint."""
+    member_id = int.from_bytes(member._p_oid)
+    for name, index in index_set.indexes.items():
+        if index.is_ready or not index.is_unique or not before or not after or name not in after:
+            continue
+        if before.get(name) == after[name] and index_set.trees[name].get(after[name]) != member_id:
+            after = {**after, name: NONE}
+    return member_id, after
+
+
 def require_unused(index_set: IndexSet, member_id: int | None, keys: IndexEntries) -> None:
     """Raise NotUnique if another member has one of these unique keys, counting pending changes."""
     try:

@@ -300,8 +300,8 @@ def store_indexes(
 ) -> set[bytes]:
     """Apply the changes of `members` to the latest indexes, and store the result in storage transaction `data`.
 
-    `undone` has the records that an undo has already stored. Such a record is stored again if it is missing the
-    entry for an index that was declared later.
+    `undone` has the records that an undo has already stored. Such a record is stored again if its entries
+    were computed under an earlier declaration.
 
     Returns the oids of the records that were stored, and of the index nodes that must not change concurrently.
     """
@@ -311,7 +311,7 @@ def store_indexes(
     try:
         deltas: dict[int, list[IndexDelta]] = {}
         for stored in members:
-            for collection, delta in _compute_deltas(latest, stored):
+            for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
                 deltas.setdefault(collection, []).append(delta)
         if not deltas:
             return set()
@@ -325,13 +325,18 @@ def store_indexes(
         latest.close()
 
 
-def _compute_deltas(latest: IndexingConnection, stored: StoredMember) -> Iterator[tuple[int, IndexDelta]]:
-    """Yield the collection id and the index delta for each collection in which the member's entries changed."""
+def _compute_deltas(
+    latest: IndexingConnection, stored: StoredMember, *, is_undo: bool
+) -> Iterator[tuple[int, IndexDelta]]:
+    """Yield the collection id and the index delta for each collection in which the member's entries changed.
+
+    An undo gets a delta for each of the member's collections, because the declaration may have changed since.
+    """
     before, after = (
         entries_in_record(latest, stored.oid, stored.earlier),
         entries_in_record(latest, stored.oid, stored.record),
     )
-    if before == after:
+    if before == after and not (is_undo and after):
         return
     now = load_entries(latest, stored.oid)
     member = latest.cache.get(stored.oid)
@@ -341,7 +346,7 @@ def _compute_deltas(latest: IndexingConnection, stored: StoredMember) -> Iterato
         )
     for collection in before.keys() | after.keys():
         old, current, new = before.get(collection), now.get(collection), after.get(collection)
-        if old != new:
+        if old != new or is_undo:
             if old is not None and current is not None and new is not None:
                 new = merge_entries(old, current, new)
             yield collection, (member, current, new)
@@ -369,15 +374,24 @@ def _update_collection(
     collection = latest.indexing.collection(number)
     if collection is None:
         return
-    if not is_undo:
-        collection.update_indexes(changes)
-        return
-    collection.check_protected_references(changes)
+    if is_undo:
+        changes = [
+            (member, before, None if after is None else _refresh_entries(collection, number, member))
+            for member, before, after in changes
+        ]
+        changes = [(member, before, after) for member, before, after in changes if before != after]
+        collection.check_protected_references(changes)
     collection.update_indexes(changes)
-    for member, _, after in changes:
-        entries = entries_of(member).get(number)
-        if after is not None and entries is not None and collection.has_new_indexes(entries):
-            member._p_changed = True  # adds the member to indexes that were declared after its record was written
+
+
+def _refresh_entries(collection: Any, number: int, member: Any) -> IndexEntries:
+    """Return the entries of a restored member under the current declaration, and store them if they differ."""
+    entries = entries_of(member)
+    current: IndexEntries = collection.indexed_values(member, is_complete=True)
+    if current != entries.get(number):
+        set_entries(member, {**entries, number: current})
+        member._p_changed = True
+    return current
 
 
 def _store_changes(

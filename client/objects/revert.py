@@ -117,7 +117,8 @@ def _index_reverted(
         entries |= {each: found for each, found in before.items() if each.to_bytes(8) not in plan.subtree}
         # An indexed attribute can be a list in `plan.boundary`. Such a list is not reverted, so the member's
         # restored index entries may not match it.
-        if entries != then or (entries and plan.boundary):
+        is_indexed_outside = any(each.to_bytes(8) not in plan.subtree for each in entries)
+        if entries != then or is_indexed_outside or (entries and plan.boundary):
             _reindex(connection, oid, entries)
 
 

@@ -148,7 +148,7 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
     while True:
         try:
             indexes = store_indexes(database, storage, data, members, undone)
-        except ValueError as error:  # a violated constraint: NotUnique or StillReferred
+        except (ValueError, TypeError) as error:  # NotUnique, StillReferred, or a value that cannot be indexed
             raise POSException.UndoError(str(error)) from error
         try:
             return indexes.union(storage.tpc_vote(data) or ())
