@@ -47,6 +47,10 @@ DATABASES_LEVEL = 12
 LARGE_CHUNKS_LEVEL = 12
 #: From this feature level on, merged packs collect garbage only if the pack with the latest tid does.
 PACK_MERGE_LEVEL = 12
+#: The feature level that adds in-place restores.
+IN_PLACE_LEVEL = 13
+#: From this feature level on, a restore, a recovery and a forced promotion skip oids that may have been issued.
+OID_SKIP_LEVEL = 13
 #: From this feature level on, the keep-garbage mark is replicated state of a database.
 KEEP_GARBAGE_LEVEL = 13
 #: The feature level that adds quotas, and the owners of subscriptions.

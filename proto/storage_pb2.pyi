@@ -76,7 +76,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "tier", "reserve", "release", "check_blob_store")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "hold_writers", "tier", "reserve", "release", "check_blob_store")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class Request(_message.Message):
     STAND_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
+    HOLD_WRITERS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     RESERVE_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -133,14 +134,15 @@ class Request(_message.Message):
     stand: Stand
     leave: Leave
     keep_garbage: KeepGarbage
+    hold_writers: HoldWriters
     tier: Tier
     reserve: Reserve
     release: Release
     check_blob_store: CheckBlobStore
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
-    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "tier")
+    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier")
     ID_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -165,6 +167,7 @@ class Event(_message.Message):
     STANDING_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     RESERVED_FIELD_NUMBER: _ClassVar[int]
+    WRITERS_HELD_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     id: int
     failure: Failure
@@ -190,8 +193,9 @@ class Event(_message.Message):
     standing: Standing
     left: Left
     reserved: Reserved
+    writers_held: WritersHeld
     tier: TierReply
-    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., writers_held: _Optional[_Union[WritersHeld, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "takes_gathered", "catches_up", "database", "allows_fallback", "process_token", "name", "host", "process", "program")
@@ -466,12 +470,14 @@ class CurrentRecords(_message.Message):
     def __init__(self, start: _Optional[bytes] = ..., before: _Optional[bytes] = ..., max_bytes: _Optional[int] = ..., at_least: _Optional[bytes] = ..., leaves_large: _Optional[bool] = ...) -> None: ...
 
 class CurrentPage(_message.Message):
-    __slots__ = ("records", "next")
+    __slots__ = ("records", "next", "pack_version")
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
+    PACK_VERSION_FIELD_NUMBER: _ClassVar[int]
     records: _containers.RepeatedCompositeFieldContainer[FoundRecord]
     next: bytes
-    def __init__(self, records: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ..., next: _Optional[bytes] = ...) -> None: ...
+    pack_version: bytes
+    def __init__(self, records: _Optional[_Iterable[_Union[FoundRecord, _Mapping]]] = ..., next: _Optional[bytes] = ..., pack_version: _Optional[bytes] = ...) -> None: ...
 
 class TransactionLog(_message.Message):
     __slots__ = ("before", "count", "at_least")
@@ -1111,7 +1117,7 @@ class CheckBlobStore(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
 
 class Transaction(_message.Message):
-    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following", "own_id")
+    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following", "own_id", "snapshot", "in_place")
     USER_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     EXTENSION_FIELD_NUMBER: _ClassVar[int]
@@ -1121,6 +1127,8 @@ class Transaction(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     OWN_ID_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    IN_PLACE_FIELD_NUMBER: _ClassVar[int]
     user: bytes
     description: bytes
     extension: bytes
@@ -1130,7 +1138,29 @@ class Transaction(_message.Message):
     status: bytes
     following: bytes
     own_id: bool
-    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ..., own_id: _Optional[bool] = ...) -> None: ...
+    snapshot: bytes
+    in_place: InPlaceRestore
+    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ..., own_id: _Optional[bool] = ..., snapshot: _Optional[bytes] = ..., in_place: _Optional[_Union[InPlaceRestore, _Mapping]] = ...) -> None: ...
+
+class InPlaceRestore(_message.Message):
+    __slots__ = ("last_tid", "pack_version")
+    LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    PACK_VERSION_FIELD_NUMBER: _ClassVar[int]
+    last_tid: bytes
+    pack_version: bytes
+    def __init__(self, last_tid: _Optional[bytes] = ..., pack_version: _Optional[bytes] = ...) -> None: ...
+
+class HoldWriters(_message.Message):
+    __slots__ = ("release",)
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    release: bool
+    def __init__(self, release: _Optional[bool] = ...) -> None: ...
+
+class WritersHeld(_message.Message):
+    __slots__ = ("is_drained",)
+    IS_DRAINED_FIELD_NUMBER: _ClassVar[int]
+    is_drained: bool
+    def __init__(self, is_drained: _Optional[bool] = ...) -> None: ...
 
 class NewRecord(_message.Message):
     __slots__ = ("oid", "base_serial", "data", "no_data", "data_tid", "more", "blob")
@@ -1287,10 +1317,12 @@ class Release(_message.Message):
     def __init__(self, id: _Optional[bytes] = ...) -> None: ...
 
 class AllocateOids(_message.Message):
-    __slots__ = ("count",)
+    __slots__ = ("count", "min_oid")
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    MIN_OID_FIELD_NUMBER: _ClassVar[int]
     count: int
-    def __init__(self, count: _Optional[int] = ...) -> None: ...
+    min_oid: int
+    def __init__(self, count: _Optional[int] = ..., min_oid: _Optional[int] = ...) -> None: ...
 
 class OidRange(_message.Message):
     __slots__ = ("first", "count")
@@ -1526,7 +1558,9 @@ class FragmentCommand(_message.Message):
     def __init__(self, transaction_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., number: _Optional[int] = ..., transaction: _Optional[bytes] = ..., loose: _Optional[bool] = ...) -> None: ...
 
 class AllocateCommand(_message.Message):
-    __slots__ = ("count",)
+    __slots__ = ("count", "min_oid")
     COUNT_FIELD_NUMBER: _ClassVar[int]
+    MIN_OID_FIELD_NUMBER: _ClassVar[int]
     count: int
-    def __init__(self, count: _Optional[int] = ...) -> None: ...
+    min_oid: int
+    def __init__(self, count: _Optional[int] = ..., min_oid: _Optional[int] = ...) -> None: ...

@@ -29,6 +29,7 @@ from raftstorage.node.raft.membership import Membership, force_single_member
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
 from raftstorage.node.versions import VERSIONS
 from raftstorage.node.wal import Wal
+from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: Bytes of log read per batch.
@@ -83,6 +84,8 @@ class Recovery:
         # so that the former members can recognise their timeline.
         before = replace(before, history=before.history or identity.cluster_id)
         after = force_single_member(before, identity.node_id, VERSIONS.level, new_instance())
+        # Applying the entry skips oids only at this level, which the only member would reach right afterwards.
+        after = replace(after, level=max(after.level, min(OID_SKIP_LEVEL, VERSIONS.level)))
         term = self._wal.hard_state.term + 1
         entry = Entry(term, self._wal.last_index() + 1, EntryKind.MEMBERSHIP, after.encode())
         self._wal.write(HardState(term, identity.node_id), [entry])

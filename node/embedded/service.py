@@ -443,6 +443,8 @@ class LocalService(StorageService):
         transaction = parse_transaction(body, self._limits, self._level())
         if isinstance(transaction, pb.Failure) or transaction.tid or engine.sites.write_rejection(transaction):
             return False
+        if transaction.HasField("in_place"):
+            return False
         written = {}
         for record in transaction.records:
             if record.no_data or record.data_tid or record.HasField("blob"):

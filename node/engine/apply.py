@@ -12,8 +12,10 @@ from raftstorage.node.engine.fragments import FragmentSequence
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import (
+    EPOCHS_FORMAT,
     MAX_INLINE_BYTES,
     OIDS_PER_PAGE,
+    RESTORE_TID_KEY,
     STAGING_KEY,
     RecordHeader,
     StoredBlob,
@@ -37,6 +39,7 @@ from raftstorage.node.engine.validation import (
     check_well_formed,
     parse_transaction,
 )
+from raftstorage.proto import IN_PLACE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 Serials = Mapping[bytes, bytes | None]
@@ -149,7 +152,9 @@ class Commits:
                 missing_blob_oid=_missing_blob_oid(error),
                 is_read_only=isinstance(error, ReadOnlySite),
             )
-        conflicts = sequence.conflicts(self._compare_serials(transaction, current), bool(transaction.tid))
+        if (conflict := self.find_database_conflict(transaction)) is not None:
+            return ApplyResult(index, transaction_id, conflicts=(conflict,))
+        conflicts = sequence.conflicts(self._compare_serials(transaction, current), self._is_restore(transaction))
         if conflicts:
             return ApplyResult(index, transaction_id, conflicts=conflicts)
         return CheckedCommit(transaction, records, sequence, earlier_fragments is not None, current, blobs)
@@ -189,6 +194,10 @@ class Commits:
             self._record_interleaved_conflicts(self._fragments.open_sequence, transaction, tid, changes)
         if transaction.following and not transaction.own_id:
             self._sites.record_missing_id(tid, changes)
+        if self._is_in_place_restore(transaction):
+            self._state.restore_tid = tid
+            self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
+            changes.append(("meta", RESTORE_TID_KEY, seal(tid)))
         changed = self._reader.changed_oids(header) if header.pages else oids
         return self._record_commit(index, transaction_id, tid, header.sealed(), changed, changes)
 
@@ -235,6 +244,8 @@ class Commits:
         ):
             return None
         if transaction.tid or transaction.checks or transaction.following or not self._sites.is_standalone:
+            return None
+        if transaction.HasField("in_place") or self.predates_restore(transaction):
             return None
         written: dict[bytes, Change] = {}
         size = 0
@@ -367,14 +378,41 @@ class Commits:
                 found[oid] = self._reader.current_serial(oid)
         return found
 
+    def _is_in_place_restore(self, transaction: pb.Transaction) -> bool:
+        return transaction.HasField("in_place") and self._state.supports_level(IN_PLACE_LEVEL)
+
+    def _is_restore(self, transaction: pb.Transaction) -> bool:
+        """Return whether the transaction restores records, so that their base serials are not checked."""
+        return bool(transaction.tid) or self._is_in_place_restore(transaction)
+
+    def predates_restore(self, transaction: pb.Transaction) -> bool:
+        """Return whether the transaction began before the latest in-place restore. Thread-safe."""
+        restore_tid = self._state.restore_tid
+        return bool(restore_tid) and b"" < transaction.snapshot < restore_tid
+
+    def find_database_conflict(self, transaction: pb.Transaction) -> Conflict | None:
+        """Return the conflict of a transaction with the database as a whole, if there is one.
+
+        An in-place restore has a write conflict with any commit or pack since it was planned. A transaction that
+        began before an in-place restore has a read conflict with that restore.
+        """
+        state = self._state
+        if self.predates_restore(transaction):
+            return Conflict(b"", state.restore_tid, transaction.snapshot, is_read_conflict=True)
+        if self._is_in_place_restore(transaction):
+            planned = transaction.in_place
+            if (planned.last_tid, planned.pack_version) != (state.last_tid, state.pack.version):
+                return Conflict(b"", state.last_tid, planned.last_tid)
+        return None
+
     def find_conflicts(self, transaction: pb.Transaction) -> list[Conflict]:
         """Return all conflicts that committing `transaction` now would cause, without changing any state.
 
         This compares the base serials of the records and the serials of the read checks with the current serials.
-        `transaction` may hold just a subset of the records and checks. A transaction with its own tid is a
-        restore, so its base serials are not checked.
+        `transaction` may hold just a subset of the records and checks. The base serials of a restore are not
+        checked.
         """
-        if transaction.tid:
+        if self._is_restore(transaction):
             return self._compare_serials(transaction, {})
         return self._compare_serials(
             transaction, self._reader.current_serials([record.oid for record in transaction.records])
@@ -407,7 +445,7 @@ class Commits:
     def _compare_serials(self, transaction: pb.Transaction, current: Serials) -> list[Conflict]:
         """Return the write and read conflicts of `transaction`. `current` has the serials of its records."""
         found = []
-        if not transaction.tid:
+        if not self._is_restore(transaction):
             for record in transaction.records:
                 serial, expected = current[record.oid] or Z64, record.base_serial or Z64
                 if serial != expected:

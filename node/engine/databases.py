@@ -25,9 +25,11 @@ from raftstorage.node.engine.schema import DATABASES_FORMAT, STATE_KEY, StoredSt
 from raftstorage.node.engine.slots import SlotStore, slot_ranges
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.types import ApplyResult, Checkpoint, EngineError
+from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
-from raftstorage.proto import DATABASES_LEVEL
+from raftstorage.proto import DATABASES_LEVEL, OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.util.threads import shared_lock
 
 
@@ -171,12 +173,23 @@ class Databases:
 
     def _stage_raft_entry(self, entry: Entry) -> ApplyResult:
         """Stage a MEMBERSHIP or NOOP entry. A NOOP marks a new leader, and aborts all open fragment sequences."""
+        previous = self.shared.membership
         outcome = self.default.stage(entry)
+        if entry.kind is EntryKind.MEMBERSHIP:
+            self._skip_oids_on_new_timeline(previous, entry.data)
         if entry.kind is EntryKind.NOOP:
             for number, engine in self.engines.items():
                 if number and engine.fragments.open_sequence is not None:
                     engine.stage(entry)
         return outcome
+
+    def _skip_oids_on_new_timeline(self, previous: bytes, current: bytes) -> None:
+        """If a membership leaves a timeline, skip the oids that the lost end of that timeline may have issued."""
+        before, after = Membership.decode(previous) if previous else Membership(), Membership.decode(current)
+        if after.level >= OID_SKIP_LEVEL and after.past and after.history != before.history:
+            for engine in self.engines.values():
+                engine.state.next_oid = skip_oids(engine.state.next_oid, after.history.encode())
+                self.batch.add(engine.state, [])
 
     def _stage_catalog_entry(self, entry: Entry) -> ApplyResult:
         # The catalog is stored in the default database, for which the entry counts as an empty command.

@@ -229,7 +229,7 @@ class Engine:
             case "fragment":
                 return self.commits.apply_fragment(index, command.fragment, changes)
             case "allocate":
-                return self._allocate_oids(index, command.allocate.count)
+                return self._allocate_oids(index, command.allocate)
             case "pack":
                 return self.sites.apply_local_pack(index, command.pack, changes)
             case "collect":
@@ -252,16 +252,17 @@ class Engine:
                 return self.tier.apply(index, command.tier, changes)
         return ApplyResult(index, rejection="unknown command type: this version does not support it")
 
-    def _allocate_oids(self, index: int, count: int) -> ApplyResult:
+    def _allocate_oids(self, index: int, command: pb.AllocateCommand) -> ApplyResult:
+        count = command.count
         if not 1 <= count <= MAX_OID_ALLOCATION:
             return ApplyResult(
                 index,
                 rejection=f"cannot allocate {count} oids: the count must be between 1 and {MAX_OID_ALLOCATION}",
             )
-        first = self.state.next_oid
+        first = max(self.state.next_oid, command.min_oid)
         if first + count >= self.state.oid_limit:
             return ApplyResult(index, rejection="cannot allocate oids: the oid space is exhausted")
-        self.state.next_oid += count
+        self.state.next_oid = first + count
         return ApplyResult(index, first_oid=first.to_bytes(8, "big"))
 
     # ---- inspection ----------------------------------------------------------------------------------

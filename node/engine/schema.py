@@ -78,6 +78,7 @@ MEMBERSHIP_KEY = b"membership"
 STAGING_KEY = b"staging"
 SITE_ROLE_KEY = b"standing"
 ORPHANED_KEY = b"dropped"
+RESTORE_TID_KEY = b"restored"
 
 _checksum: Callable[[bytes], int] = google_crc32c.value
 _FORMAT = struct.Struct(">I")

@@ -13,8 +13,9 @@ from raftstorage.node.engine.schema import SITE_ROLE_KEY, seal, unseal
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.engine.types import Z64, ApplyResult
-from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SITES_LEVEL, SOURCE_SWITCH_LEVEL
+from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, OID_SKIP_LEVEL, SITES_LEVEL, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.sites import is_backup
 
 #: Maximum length of a site's address list, in characters.
@@ -249,6 +250,8 @@ class Sites:
             lineage.whole = bool(before.following and request.open.told and request.open.oids)
             if lineage.whole:
                 self._state.next_oid = max(self._state.next_oid, request.open.oids)
+            elif before.following and self._state.supports_level(OID_SKIP_LEVEL):
+                self._state.next_oid = skip_oids(self._state.next_oid, request.open.takeover)
         return lineage
 
     def _stop_gc(self, index: int, changes: list[Change]) -> ApplyResult:

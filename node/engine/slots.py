@@ -14,8 +14,6 @@ from raftstorage.node.engine.kv import NAMED_FAMILIES, Change, DeleteRange, Fami
 
 #: Slots are numbered from 0. The highest 16-bit value is only used as the end of the last slot's key range.
 SLOT_COUNT = (1 << 16) - 1
-#: The oids of a named database are below this limit.
-NAMED_OID_LIMIT = 1 << 48
 
 _OID_PADDING = b"\0\0"
 #: Sorts after the rest of any key in `records`.

@@ -8,16 +8,18 @@ from raftstorage.node.engine.kv import ALL_FAMILIES, Change, KeySpace, KeyValueS
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     MEMBERSHIP_KEY,
+    RESTORE_TID_KEY,
     STATE_KEY,
     StoredState,
     read_state,
     seal_state,
     unseal,
 )
-from raftstorage.node.engine.slots import NAMED_OID_LIMIT, SlotStore
+from raftstorage.node.engine.slots import SlotStore
 from raftstorage.node.engine.types import DatabaseDropped, EngineError, Pack
 from raftstorage.node.raft.membership import Membership
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import NAMED_OID_LIMIT
 
 #: Maximum total size of the serial caches. The serials that a vote looks up are needed again to apply the commit.
 MAX_CACHED_SERIALS = 20_000
@@ -113,6 +115,8 @@ class EngineState:
     #: The values of `entry_count` and `last_tid` without the staged entries. Other threads read `written_tid`.
     written_count: int
     written_tid: bytes
+    #: Tid of the latest in-place restore, or b"" if there was none. Maintained by `Commits`.
+    restore_tid: bytes
     next_oid: int
     object_count: int
     #: Approximate size of the records and blobs that this node stores, before compression. It is valid only while
@@ -149,6 +153,8 @@ class EngineState:
         self.entry_count = state.applied_index - state.skipped_entries
         self.last_tid, self.next_oid, self.object_count = state.last_tid, state.next_oid, state.object_count
         self.data_bytes = state.data_bytes
+        restored = self.store.get("meta", RESTORE_TID_KEY)
+        self.restore_tid = b"" if restored is None else unseal("meta", RESTORE_TID_KEY, restored)
         self.serial_cache = self.shared.serial_caches[self.number] = {}
         self.staged_ids = {}
         self.mark_written()

@@ -87,6 +87,12 @@ class Pack:
     is_collected: bool = False
     garbage_objects: int = 0
     garbage_bytes: int = 0
+
+    @property
+    def version(self) -> bytes:
+        """A value that changes whenever a pack makes more data invisible, and never repeats."""
+        return (self.tid or Z64) + bytes([self.collect]) + self.garbage_objects.to_bytes(8)
+
     unless_marked: bool = False
 
 
@@ -117,7 +123,8 @@ class MarkedPage(NamedTuple):
 class Conflict:
     """An object whose committed serial differs from the serial that a transaction expected.
 
-    `is_read_conflict` is true if the transaction only read the object (a `Check`).
+    `is_read_conflict` is true if the transaction only read the object (a `Check`). An empty `oid` stands for the
+    whole database: see `Commits.find_database_conflict`.
     """
 
     oid: bytes

@@ -10,10 +10,7 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.fragments import FragmentSequence
 from raftstorage.proto import storage_pb2 as pb
-
-#: Start of the upper half of the oid and tid ranges. An oid in this half must have been allocated by the cluster,
-#: and a client may not supply a tid in it. Otherwise a client could exhaust a range by using its highest value.
-RESERVED_RANGE_START = 1 << 63
+from raftstorage.proto.oids import RESERVED_RANGE_START
 
 
 class CommandRejected(Exception):

@@ -24,6 +24,7 @@ from raftstorage.node.engine.reader import MAX_ID, Reader
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     MEMBERSHIP_KEY,
+    RESTORE_TID_KEY,
     SITE_ROLE_KEY,
     STAGING_KEY,
     STATE_KEY,
@@ -99,6 +100,8 @@ class StateDigest:
             yield "meta", SITE_ROLE_KEY, sealed
         if (sealed := self._state.store.get("packing", KEEP_GARBAGE_KEY)) is not None:
             yield "packing", KEEP_GARBAGE_KEY, sealed
+        if self._state.restore_tid:
+            yield "meta", RESTORE_TID_KEY, self._state.restore_tid
         for key, value in itertools.chain(
             scan_mark_items(self._state.store), scan_subscription_items(self._state.store)
         ):

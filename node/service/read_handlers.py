@@ -229,7 +229,7 @@ def current_records(engine: Engine, request: pb.CurrentRecords) -> Steps:
     left = min(request.max_bytes or PAGE_BYTES, MAX_PAGE_BYTES)
     limit = SLICE_BYTES if request.leaves_large else None
     found: list[pb.FoundRecord] = []
-    start = request.start
+    start, pack_version = request.start, engine.pack.version
     while True:
         try:
             page, start = engine.scanner.current_page(start, request.before, min(left, SLICE_BYTES), limit)
@@ -244,7 +244,7 @@ def current_records(engine: Engine, request: pb.CurrentRecords) -> Steps:
         if not start or left <= 0:
             break
         yield
-    return pb.Event(current=pb.CurrentPage(records=found, next=start))
+    return pb.Event(current=pb.CurrentPage(records=found, next=start, pack_version=pack_version))
 
 
 def load_many(engine: Engine, request: pb.LoadMany) -> Steps:

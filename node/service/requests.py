@@ -128,6 +128,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
         lambda node: node.writes.finish, validation.check_transaction_id, not_leader,
         commits=True, writes=True, allows_direct=True, record_metrics=count_commit,
     ),
+    "hold_writers": RequestType(lambda node: node.writes.hold_writers, no_leader=not_leader),
     "abort": RequestType(lambda node: node.writes.abort, validation.check_transaction_id, _aborted),
     "reserve": RequestType(
         lambda node: partial(reservations.reserve, node.reservations), reservations.check_reserve, not_leader

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import google_crc32c
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.pack import MAX_COLLECTED_OIDS
-from raftstorage.node.engine.validation import RESERVED_RANGE_START
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.rpc.limits import MAX_REQUEST_BATCH_BYTES
 from raftstorage.node.transactions.errors import failure
@@ -24,6 +23,7 @@ from raftstorage.proto import (
     PARTS_LEVEL,
 )
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import RESERVED_RANGE_START
 from raftstorage.proto.tids import MAX_CLIENT_TID
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
@@ -369,6 +369,8 @@ def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb
         return invalid("a restored transaction's tid must have 8 bytes and must not be zero")
     if transaction.tid > MAX_CLIENT_TID:
         return invalid("a restored transaction's tid must not be after the year 2999")
+    if len(transaction.snapshot) & ~8:
+        return _check_tids(transaction.snapshot)
     seen: set[bytes] = set()
     for record in transaction.records:
         oid = record.oid

@@ -36,8 +36,9 @@ from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure, failure_event, not_leader
 from raftstorage.node.transactions.parts import ParseResult, PartAssembler, PartLimits, TransactionParts
 from raftstorage.node.transactions.uploads import UploadScheduler
-from raftstorage.proto import HISTORY_LEVEL, INTERLEAVED_LEVEL
+from raftstorage.proto import HISTORY_LEVEL, IN_PLACE_LEVEL, INTERLEAVED_LEVEL, OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import RESERVED_RANGE_START
 from raftstorage.proto.util.files import Spool
 
 #: Number of empty entries that an idle leader proposes per tick to clean up orphaned fragments.
@@ -140,6 +141,11 @@ class WriteHandlers:
         if reason := self._driver.engine.sites.write_rejection(parsed):
             responder.reject(failure(pb.READ_ONLY, reason))
             return
+        if parsed.HasField("in_place"):
+            if (problem := self._check_in_place_restore(session, parsed, is_vote)) is not None:
+                responder.reject(problem)
+                return
+            self._coordinator.write_hold.renew(session, begun)
         session.is_restoring = session.is_restoring or bool(parsed.tid)
         body = parsed.SerializeToString()  # without unknown and repeated fields, which were not validated
         txn = pending.PendingTransaction(session, transaction_id, parsed, body, responder, is_vote, parts)
@@ -148,6 +154,25 @@ class WriteHandlers:
         txn.ticket = request.ticket
         self._coordinator.begin(txn, begun)
         self.schedule_work()
+
+    def _check_in_place_restore(
+        self, session: ClientSession, transaction: pb.Transaction, is_vote: bool
+    ) -> pb.Failure | None:
+        if "hold_writers" not in session.allowed:
+            return failure(pb.READ_ONLY, "an in-place restore requires the role operator")
+        if is_vote or transaction.tid:
+            return failure(pb.INVALID, "an in-place restore must commit in one phase, and cannot set its own tid")
+        return unsupported("in-place restores") if self._level() < IN_PLACE_LEVEL else None
+
+    def hold_writers(self, request: pb.HoldWriters, responder: Responder) -> None:
+        if self._level() < IN_PLACE_LEVEL:
+            responder.reject(unsupported("in-place restores"))
+        elif request.release:
+            self._coordinator.write_hold.release(responder.session)
+            responder(pb.Event(writers_held=pb.WritersHeld()))
+        else:
+            responder(self._coordinator.hold_writers(responder.session, now()))
+            self.schedule_work()
 
     def finish(self, request: pb.Finish, responder: Responder) -> None:
         transaction_id = request.transaction_id
@@ -167,11 +192,18 @@ class WriteHandlers:
         if reason := self._driver.engine.sites.write_rejection(pb.Transaction()):
             responder.reject(failure(pb.READ_ONLY, reason))
             return
-        if self._coordinator.oids.can_allocate(request.count) or not self._admission.reject_write(responder):
-            self._coordinator.allocate_oids(request.count, responder)
+        if request.min_oid and self._level() < OID_SKIP_LEVEL:
+            responder.reject(unsupported("skipping oids"))
+            return
+        is_reserved = not request.min_oid and self._coordinator.oids.can_allocate(request.count)
+        if request.min_oid >= min(self._driver.engine.state.oid_limit, RESERVED_RANGE_START):
+            responder.reject(failure(pb.INVALID, f"oid {request.min_oid:#x} is beyond this database's limit"))
+        elif is_reserved or not self._admission.reject_write(responder):
+            self._coordinator.allocate_oids(request.count, responder, request.min_oid)
 
     def blob_chunk(self, request: pb.BlobChunk, responder: Responder) -> None:
         limit = self._limits.max_blob_bytes
+        self._coordinator.write_hold.renew(responder.session, now())
         if self._admission.reject_chunk(responder, self.uploads):
             return
         if self._level() < HISTORY_LEVEL:
@@ -209,6 +241,7 @@ class WriteHandlers:
     def _add_part(self, session: object, part: pb.Part, now: float) -> pb.Failure | None:
         """Pass a part to the assembler. Returns a failure if the part is rejected, otherwise None."""
         transaction_id, number = part.transaction_id, part.number
+        self._coordinator.write_hold.renew(session, now)
         self._driver.pending_io.bytes_written += len(part.transaction)  # the part may be spooled to disk
         rejection = self._assembler.add(session, transaction_id, number, part.transaction, self._parse_part, now)
         if rejection is None and self._assembler.size > (

@@ -19,9 +19,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
+from itertools import chain
 
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.engine.types import ApplyResult, Conflict
 from raftstorage.node.raft.types import Entry, NotLeader
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.budgets import Budgets, Share
@@ -55,6 +56,7 @@ from raftstorage.node.transactions.pending import (
     Proposal,
 )
 from raftstorage.node.transactions.reservations import ReservationPolicy, ReservationQueue
+from raftstorage.node.transactions.write_hold import WriteHold
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, timestamp_tid
 
@@ -131,6 +133,7 @@ class Coordinator:
         self._locks = LockTable()
         self._released_oids: dict[bytes, None] = {}  # unlocked oids whose waiters have yet to be retried
         self.oids = OidAllocator(log)
+        self.write_hold = WriteHold()
         self.reservations = ReservationQueue(
             self._locks,
             lambda: engine.last_tid,
@@ -183,7 +186,7 @@ class Coordinator:
         ):
             txn.reply(pb.Event(failure=busy("too many transactions are in progress on the leader; try again")))
         else:
-            if txn.parts is not None and not txn.tid:
+            if txn.parts is not None and not (txn.tid or txn.is_in_place_restore):
                 txn.conflict_check = ConflictCheck(self._engine, txn.parts, self._limits.slice_objects)
                 self._conflict_checks[txn] = None
             self._admit(txn, now)
@@ -207,8 +210,14 @@ class Coordinator:
         The caller completes the vote by checking the serials against the engine. Whatever the result of that
         check, the caller must call `hold_vote` before making any other request with this transaction id.
 
-        Returns False if an object is locked or may be reserved. The caller must then use `begin`.
+        Returns False if an object is locked or may be reserved, or if an in-place restore affects the transaction.
+        The caller must then use `begin`.
         """
+        engine = self._engine
+        if self.write_hold.owner is not None or (
+            engine.state.restore_tid and engine.commits.predates_restore(pb.Transaction.FromString(request.body))
+        ):
+            return False
         return not self.reservations.entries and self._locks.try_acquire(request) is None
 
     def hold_vote(self, txn: PendingTransaction, now: float) -> None:
@@ -267,6 +276,7 @@ class Coordinator:
 
         The client can still complete them by sending a Commit.
         """
+        self.write_hold.release(owner)
         owned = [txn.transaction_id for table in self._tables for txn in table.values() if txn.owner is owner]
         freed = [oid for identity in owned for oid in self._drop(identity, respond=False)]
         self.reservations.on_session_closed(owner, now)
@@ -282,6 +292,27 @@ class Coordinator:
         for txn in owned:
             self._revoke_vote(txn, now, by_operator=True)
         return len(owned)
+
+    def hold_writers(self, owner: object, now: float) -> pb.Event:
+        """Acquire or renew the write hold for session `owner`, and return the response. See `write_hold.py`."""
+        if self._is_held_against(owner, now):
+            return pb.Event(failure=busy("another in-place restore of this database is in progress"))
+        self.write_hold.acquire(owner, now)
+        if now >= self.write_hold.drain_deadline:  # a voter may itself be waiting for the hold of another database
+            for txn in [*self.voted.values(), *self._joining.values()]:
+                self._revoke_vote(txn, now)
+        is_drained = not (self.voted or self._joining or self._proposals_by_id)
+        return pb.Event(writers_held=pb.WritersHeld(is_drained=is_drained))
+
+    def _is_held_against(self, owner: object, now: float) -> bool:
+        """Return whether another session has the write hold, after ending a hold that has expired."""
+        hold = self.write_hold
+        if hold.owner is None or hold.owner is owner:
+            return False
+        pending = chain(self._joining.values(), (each.txn for each in self._proposals_by_id.values()))
+        if now >= hold.deadline and not any(txn.is_in_place_restore for txn in pending):
+            hold.release(hold.owner)
+        return hold.owner is not None
 
     def tick(self, now: float) -> None:
         """Revoke the votes whose lease has expired, and time out incomplete joint commits and reservations.
@@ -318,8 +349,8 @@ class Coordinator:
                     self._resume(txn, now)
                 return
 
-    def allocate_oids(self, count: int, reply: Reply) -> None:
-        self.oids.allocate(count, reply)
+    def allocate_oids(self, count: int, reply: Reply, min_oid: int = 0) -> None:
+        self.oids.allocate(count, reply, min_oid)
 
     @property
     def waiting_count(self) -> int:
@@ -399,6 +430,7 @@ class Coordinator:
     def on_leadership_lost(self) -> None:
         """Fail all pending requests, so that no client waits for a decision that this node can no longer make."""
         self.fragment_writer.clear()
+        self.write_hold = WriteHold()
         proposals = list(self._proposals_by_id.values())
         self._proposals_by_index.clear()
         waiting = [*self._waiting.values(), *self._checking.values(), *self._joining.values()]
@@ -466,6 +498,9 @@ class Coordinator:
 
         Returns True if the transaction has to wait for a lock.
         """
+        if self._is_held_against(txn.owner, now):
+            txn.reply(pb.Event(failure=busy("the database is being restored in place; try again")))
+            return False
         if txn.is_vote and (missing := self._engine.blobs.find_missing_upload(txn.blobs)) is not None:
             txn.reply(missing_upload(missing))
             return False
@@ -474,11 +509,12 @@ class Coordinator:
                 txn.reply(stale_tid(txn.tid, self._last_assigned_tid))
                 return False
         else:
-            check = txn.conflict_check
-            conflicts = self._engine.commits.find_conflicts(txn.transaction) if check is None else check.conflicts
+            conflicts = self._find_conflicts(txn)
             final = next((conflict for conflict in conflicts if is_permanent(conflict)), None)
             if conflicts and (txn.is_vote or final is not None):
-                self.contention.record_conflict(txn.transaction_id, (each.oid for each in conflicts), now)
+                self.contention.record_conflict(
+                    txn.transaction_id, (each.oid for each in conflicts if each.oid), now
+                )
             elif self.contention.unresolved:
                 self.contention.record_resolved(txn.transaction_id)
             if conflicts and txn.is_vote:
@@ -502,6 +538,17 @@ class Coordinator:
         elif not self._propose(txn, txn.reply):
             self._wake_waiters(self._locks.release(txn), now)
         return False
+
+    def _find_conflicts(self, txn: PendingTransaction) -> list[Conflict]:
+        commits, check = self._engine.commits, txn.conflict_check
+        if (conflict := commits.find_database_conflict(txn.transaction)) is not None:
+            return [conflict]
+        conflicts = commits.find_conflicts(txn.transaction) if check is None else check.conflicts
+        # Older clients send no snapshot. They must at least not merge their changes into restored objects.
+        for each in conflicts:
+            if each.serial == self._engine.state.restore_tid:
+                return [Conflict(b"", each.serial, each.expected, is_read_conflict=True)]
+        return conflicts
 
     def _enqueue_waiter(self, txn: PendingTransaction, oid: bytes, now: float) -> bool:
         queue = self._locks.wait_queues.get(oid, ())

@@ -72,9 +72,13 @@ def conflict_failure(conflict: Conflict, engine: Engine) -> pb.Failure:
 def _conflict_failure(conflict: Conflict, engine: Engine, size: int) -> pb.Failure:
     """Build the failure. `size` is the result of `_data_size`, passed in to avoid a second database lookup."""
     reason = pb.READ_CONFLICT if conflict.is_read_conflict else pb.CONFLICT
-    result = failure(
-        reason, "the object's serial differs from the serial that the transaction was based on", conflict.oid
-    )
+    if conflict.oid:
+        message = "the object's serial differs from the serial that the transaction was based on"
+    elif conflict.is_read_conflict:
+        message = "the database was restored to an earlier state after this transaction began; run it again"
+    else:
+        message = "the database was changed or packed after the restore was planned"
+    result = failure(reason, message, conflict.oid)
     result.serial = conflict.serial
     result.expected_serial = conflict.expected
     if size:

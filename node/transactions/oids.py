@@ -25,7 +25,7 @@ class OidAllocator:
     def __init__(self, log: ReplicatedLog) -> None:
         self._log = log
         self._next = self._end = 0
-        self._waiting: deque[tuple[int, Reply]] = deque()
+        self._waiting: deque[tuple[int, int, Reply]] = deque()  # the arguments of `allocate`
         self._proposed_block: tuple[int, int, int] | None = None  # log index, term and size of the block
 
     def can_allocate(self, count: int) -> bool:
@@ -36,11 +36,12 @@ class OidAllocator:
     def waiting_count(self) -> int:
         return len(self._waiting)
 
-    def allocate(self, count: int, reply: Reply) -> None:
+    def allocate(self, count: int, reply: Reply, min_oid: int = 0) -> None:
+        """Respond with `count` oids. Neither they nor any later oids are below `min_oid`."""
         if len(self._waiting) >= MAX_WAITING:
             reply(failure_event(pb.BUSY, "too many requests are waiting for oids; try again"))
             return
-        self._waiting.append((count, reply))
+        self._waiting.append((count, min_oid, reply))
         self._serve()
 
     def on_applied(self, entry: Entry, outcome: ApplyResult) -> None:
@@ -76,22 +77,22 @@ class OidAllocator:
 
     def _serve(self) -> None:
         while self._waiting:
-            count, reply = self._waiting[0]
-            if self._end - self._next < count:
-                self._propose_block(count)
+            count, min_oid, reply = self._waiting[0]
+            first = max(self._next, min_oid)
+            if self._end - first < count:
+                self._propose_block(count, min_oid)
                 return
             self._waiting.popleft()
-            first = self._next
-            self._next += count
+            self._next = first + count
             reply(pb.Event(oids=pb.OidRange(first=first.to_bytes(8, "big"), count=count)))
 
-    def _propose_block(self, count: int) -> None:
+    def _propose_block(self, count: int, min_oid: int) -> None:
         if self._proposed_block is not None:
             return
         block = max(MIN_BLOCK_SIZE, count)
-        term = self._log.term
+        term, command = self._log.term, pb.AllocateCommand(count=block, min_oid=min_oid)
         try:
-            index = self._log.propose(pb.Command(allocate=pb.AllocateCommand(count=block)).SerializeToString())
+            index = self._log.propose(pb.Command(allocate=command).SerializeToString())
         except NotLeader:
             self._reject_waiting(not_leader)
         else:
@@ -100,5 +101,5 @@ class OidAllocator:
     def _reject_waiting(self, make_event: Callable[[], pb.Event]) -> None:
         """Fail all waiting requests. Each needs its own Event, because its request id is written into it."""
         waiting, self._waiting = self._waiting, deque()
-        for _count, reply in waiting:
+        for *_, reply in waiting:
             reply(make_event())

@@ -79,6 +79,7 @@ class PendingTransaction(LockRequest):
         "conflict_check",
         "deadline",
         "is_coarse",
+        "is_in_place_restore",
         "is_vote",
         "joint",
         "memory_bytes",
@@ -110,11 +111,15 @@ class PendingTransaction(LockRequest):
         self.deadline = 0.0
         self.blocked_on = b""
         self.waiting_since = 0.0
-        self.tid = transaction.tid  # set only for a restored transaction, which takes no locks
+        self.tid = transaction.tid  # set only for a restored transaction
+        self.is_in_place_restore = transaction.HasField("in_place")
+        takes_locks = not (self.tid or self.is_in_place_restore)
         if parts is not None:
-            transaction = pb.Transaction()  # the contents are already in `parts`
+            # The records and checks are already in `parts`.
+            in_place = transaction.in_place if self.is_in_place_restore else None
+            transaction = pb.Transaction(snapshot=transaction.snapshot, in_place=in_place)
             self.memory_bytes = parts.memory_bytes
-            if not self.tid:
+            if takes_locks:
                 self.checked = parts.checked
         else:
             for record in transaction.records:
@@ -122,12 +127,12 @@ class PendingTransaction(LockRequest):
             self.memory_bytes = len(body) + OBJECT_OVERHEAD_BYTES * (
                 len(transaction.records) + len(transaction.checks)
             )
-            if not self.tid and transaction.checks:
+            if takes_locks and transaction.checks:
                 written = {record.oid for record in transaction.records}
                 self.checked = [check.oid for check in transaction.checks if check.oid not in written]
         self.transaction = transaction
         self.is_coarse = False
-        if not self.tid:
+        if takes_locks:
             self.written = [each.oid for each in transaction.records] if parts is None else parts.written
             self.is_coarse = parts is not None and len(self.written) + len(self.checked) > COARSE_LOCK_THRESHOLD
 

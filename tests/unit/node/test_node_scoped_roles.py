@@ -136,6 +136,7 @@ def test_no_request_shows_or_changes_another_database(
         "size": {},
         "read_barrier": {"all_databases": True},
         "tier": {},
+        "hold_writers": {},
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
         "keep_garbage": {},

@@ -27,6 +27,7 @@ from raftstorage.node.raft.membership import Change, Member, MemberRole, Members
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
 from raftstorage.node.snapshots.install import database_name, switch_database
 from raftstorage.node.versions import VERSIONS
+from raftstorage.proto import OID_SKIP_LEVEL
 from ZODB.utils import maxtid
 
 from tests.support.engines import RocksEngine
@@ -136,7 +137,7 @@ def test_all_of_the_nodes_data_is_recovered(
     assert after == Membership(
         (Member(1, address="n1:1", version=VERSIONS.level),),
         highest_id=membership.highest_id,
-        level=4,
+        level=OID_SKIP_LEVEL,
         history=name,
         past=("b" * 32, HISTORY),
         given_up=("b" * 32, HISTORY),

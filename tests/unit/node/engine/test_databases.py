@@ -15,9 +15,9 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.rocksdb import open_store
-from raftstorage.node.engine.slots import NAMED_OID_LIMIT
 from raftstorage.node.engine.types import Z64, DatabaseDropped, EngineError
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import NAMED_OID_LIMIT
 
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to

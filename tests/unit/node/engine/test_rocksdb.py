@@ -25,6 +25,7 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 
 ROOT = Path(__file__).parents[4]
@@ -47,13 +48,13 @@ LOG = [
 
 def test_membership_is_stored(engine: StoreEngine, tmp_path: Path) -> None:
     assert (engine.membership, engine.applied_term) == (b"", 0)
-    outcome = engine.apply(Entry(3, 1, EntryKind.MEMBERSHIP, b"members"))
-    assert outcome.membership == engine.membership == b"members"
+    outcome = engine.apply(Entry(3, 1, EntryKind.MEMBERSHIP, LEVEL))
+    assert outcome.membership == engine.membership == LEVEL
     assert (engine.applied_term, engine.applied_index) == (3, 1)
     engine.apply(entry(2, b"", term=4))
-    assert engine.checkpoint(tmp_path / "copy") == Checkpoint(2, 4, b"members")
+    assert engine.checkpoint(tmp_path / "copy") == Checkpoint(2, 4, LEVEL)
     copy = StoreEngine(opened(engine, tmp_path / "copy"))
-    assert (copy.applied_index, copy.applied_term, copy.membership) == (2, 4, b"members")
+    assert (copy.applied_index, copy.applied_term, copy.membership) == (2, 4, LEVEL)
     assert copy.durable_index == 2
     assert copy.digest() == engine.digest()
     copy.close()
@@ -152,7 +153,7 @@ def test_replace_store(engine: StoreEngine, tmp_path: Path) -> None:
     feed(engine, *LOG)
     engine.checkpoint(tmp_path / "copy")
     other = MemoryEngine() if isinstance(engine, MemoryEngine) else RocksEngine(tmp_path / "behind")
-    other.apply(Entry(2, 1, EntryKind.MEMBERSHIP, b"old"))
+    other.apply(Entry(2, 1, EntryKind.MEMBERSHIP, LEVEL))
     store = other.state.store
     assert other.replace_store(opened(engine, tmp_path / "copy")) is store
     store.close()
