@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from raftstorage.node.assembly import NodeComponents
-from raftstorage.node.datadir.clone_detection import is_copy, record_start
+from raftstorage.node.datadir.clone_detection import is_copy, record_start, record_stop
 from raftstorage.node.datadir.disk_space import (
     DiskWatcher,
     SpaceLevel,
@@ -147,6 +147,7 @@ class Node:
         options = self.options
         self._directory = directory = NodeDirectory.open(options.directory)
         close.callback(directory.close)
+        close.push(self._record_clean_stop)
         self.identity = identity = await resolve_identity(directory, options, self.versions)
         durable = close.enter_context(open_durable_state(directory, identity, cache_bytes=options.cache_bytes))
         self._initial_membership = durable.membership
@@ -285,6 +286,7 @@ class Node:
         peers.handshaker.starts = starts = record_start(directory.path, inode=directory.inode)
         if starts is not None:
             self._recorder.record_earlier_starts(starts.times[:-1], starts.number)
+            self.metrics.watch_starts(starts.times, starts.planned)
         await driver.start()
         close.push_async_callback(driver.stop)
         close.push_async_callback(self._fetcher.close)
@@ -299,6 +301,11 @@ class Node:
         probe = tier.probe_forever(partial(has_offloaded_blobs, driver.databases))
         for work in (*parts.background_tasks(), self._recorder.run(), promotion.run(), ready, seek, probe):
             self._start_background_task(work, close)
+
+    def _record_clean_stop(self, error_type: type[BaseException] | None, *_: object) -> None:
+        """Record that `stop` has closed the log and the databases without an error."""
+        if error_type is None and self._notified_role == "stopped":
+            record_stop(self._directory.path)
 
     def _fail(self, error: BaseException) -> NoReturn:
         """Handle a fatal error.
@@ -462,7 +469,7 @@ class Node:
             services=self._storage.services,
             memory=self.metrics.memory_bytes,
             certificate=self.metrics.certificate,
-            starts=lambda: () if (starts := self._peers.handshaker.starts) is None else starts.times,
+            starts=lambda: self._peers.handshaker.starts or pb.Starts(),
         )
 
     def _problems(self) -> list[str]:

@@ -17,7 +17,7 @@ class StatusRequest(_message.Message):
     def __init__(self, activity: _Optional[bool] = ..., database: _Optional[str] = ..., databases: _Optional[bool] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "holds", "contended", "starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "database", "databases", "fallback_names", "unnamed_clients", "tier")
+    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "database", "databases", "fallback_names", "unnamed_clients", "tier")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -53,6 +53,7 @@ class StatusReply(_message.Message):
     HOLDS_FIELD_NUMBER: _ClassVar[int]
     CONTENDED_FIELD_NUMBER: _ClassVar[int]
     STARTS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_STARTS_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -98,6 +99,7 @@ class StatusReply(_message.Message):
     holds: _containers.RepeatedCompositeFieldContainer[Hold]
     contended: _containers.RepeatedCompositeFieldContainer[Contended]
     starts: _containers.RepeatedScalarFieldContainer[float]
+    planned_starts: _containers.RepeatedScalarFieldContainer[float]
     memory_bytes: int
     certificate: Validity
     copies: _containers.RepeatedCompositeFieldContainer[Copy]
@@ -108,7 +110,7 @@ class StatusReply(_message.Message):
     fallback_names: _containers.RepeatedScalarFieldContainer[str]
     unnamed_clients: int
     tier: TierStatus
-    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ...) -> None: ...
 
 class TierStatus(_message.Message):
     __slots__ = ("location", "blobs", "bytes", "epoch", "reported", "complete", "swept", "halted", "problem")

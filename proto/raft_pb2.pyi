@@ -55,18 +55,22 @@ class PeerHello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Starts(_message.Message):
-    __slots__ = ("history", "number", "marks", "inode", "times")
+    __slots__ = ("history", "number", "marks", "inode", "times", "stopped", "planned")
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
     INODE_FIELD_NUMBER: _ClassVar[int]
     TIMES_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_FIELD_NUMBER: _ClassVar[int]
     history: int
     number: int
     marks: _containers.RepeatedScalarFieldContainer[int]
     inode: int
     times: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ...) -> None: ...
+    stopped: bool
+    planned: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ..., stopped: _Optional[bool] = ..., planned: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class PeerStatusNote(_message.Message):
     __slots__ = ("disk_full", "applied_index")

@@ -67,13 +67,25 @@ def record_start(
         now = time.time()
         # the clock may have jumped backwards
         times = [*(min(at, now) for at in known.times), now][-MAX_START_TIMES:]
-        starts = pb.Starts(history=history, number=number, marks=marks, inode=inode, times=times)
+        planned = [at for at in known.planned if at in times] + [now] * known.stopped
+        starts = pb.Starts(history=history, number=number, marks=marks, inode=inode, times=times, planned=planned)
         (write_durably if durably else _write)(files, path, seal(starts.SerializeToString()))
     except OSError as error:
         # Do not send the old tokens either, because the failed write may have replaced them.
         log.warning("cannot write %s, so a copy of this node would not be detected: %s", path, error)
         return None
     return starts
+
+
+def record_stop(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
+    """Record a clean stop, so that the next start does not count towards a crash loop."""
+    path = directory / FILE
+    try:
+        starts = _read(path, files)
+        starts.stopped = True
+        write_durably(files, path, seal(starts.SerializeToString()))
+    except OSError as error:
+        log.warning("cannot write %s, so this stop will be counted as a crash: %s", path, error)
 
 
 def _write(files: SnapshotFiles, path: Path, content: bytes) -> None:

@@ -35,7 +35,7 @@ MAX_LAG_ENTRIES = 10_000
 MAX_CLOCK_SKEW_SECONDS = 60.0
 #: A voted transaction that blocks other transactions is reported after holding its locks for this long.
 MAX_LOCK_HOLD_SECONDS = 2.0
-#: A node that started more than MAX_STARTS_PER_HOUR times within an hour is reported, until
+#: A node with more than MAX_STARTS_PER_HOUR unplanned starts within an hour is reported, until
 #: RESTART_WARNING_SECONDS after its last start.
 MAX_STARTS_PER_HOUR, RESTART_WARNING_SECONDS = 3, 600.0
 #: An object is reported as a hot spot if it caused at least this number of conflicts, in at least this fraction of
@@ -340,10 +340,15 @@ def _check_removed_nodes(leader: pb.StatusReply, statuses: Sequence[NodeStatus])
             )
 
 
+def recent_unplanned_starts(starts: Sequence[float], planned: Sequence[float], now: float) -> list[float]:
+    """Return the times of the starts within the last hour that did not follow a clean stop."""
+    return [at for at in starts if now - at < 3600 and at not in planned]
+
+
 def _check_restarts(reply: pb.StatusReply) -> Iterator[Finding]:
     """Report a node that is in a crash loop."""
     name = f"node {reply.node_id}"
-    newest = [at for at in reply.starts if reply.clock - at < 3600]
+    newest = recent_unplanned_starts(reply.starts, reply.planned_starts, reply.clock)
     if len(newest) > MAX_STARTS_PER_HOUR and reply.clock - newest[-1] < RESTART_WARNING_SECONDS:
         yield Finding(
             f"{name} keeps restarting: {len(newest)} times within the last hour, most recently "

@@ -24,6 +24,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
+from raftstorage.node.diagnostics.findings import recent_unplanned_starts
 from raftstorage.node.diagnostics.overview import COMMIT, LOAD, SYNC
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.monitoring.database_metrics import DatabaseCollector, DatabaseSample
@@ -248,6 +249,11 @@ class NodeMetrics:
             name + "leader_id", "Node id of the current leader, or 0 if no leader is known", registry=registry
         )
         self.voters = Gauge(name + "voters", "Number of voting members", registry=registry)
+        self.unplanned_starts = Gauge(
+            name + "unplanned_starts",
+            "Number of this node's starts within the last hour that did not follow a clean stop",
+            registry=registry,
+        )
         self.spare_voters = Gauge(
             name + "spare_voters",
             "Number of further voters, among those this node can reach, that can fail without losing the quorum",
@@ -401,6 +407,9 @@ class NodeMetrics:
     def watch_databases(self, samples: Callable[[], Iterable[DatabaseSample]]) -> None:
         """Export the state of each database. `samples` is called in the HTTP thread on each scrape."""
         self._databases.samples = samples
+
+    def watch_starts(self, starts: Sequence[float], planned: Sequence[float]) -> None:
+        self.unplanned_starts.set_function(lambda: len(recent_unplanned_starts(starts, planned, time.time())))
 
     def watch_disk(self, disk: DiskWatcher) -> None:
         gauge = disk.gauge

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -34,6 +34,7 @@ from raftstorage.node.service.tier import tier_status
 from raftstorage.node.versions import Versions, check_join_compatibility
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.raft_pb2 import Starts
 from raftstorage.proto.util.text import sanitize_text
 
 #: Verification works for SLICE_SECONDS at a time, then pauses for PAUSE_FACTOR times as long.
@@ -158,7 +159,7 @@ class StatusSources:
         activity: The node's recent activity.
         services: The storage service of each open database, by its number.
         memory: The memory used by the process, in bytes.
-        starts: The times at which the node was started, in seconds since the epoch.
+        starts: The record of the node's latest starts.
         certificate: The validity of the first to expire of the certificates that the node needs.
     """
 
@@ -171,7 +172,7 @@ class StatusSources:
     activity: Callable[[], pb.Activity] = pb.Activity
     services: Mapping[int, StorageService] = field(default_factory=dict)
     memory: Callable[[], int] = lambda: 0
-    starts: Callable[[], Iterable[float]] = tuple
+    starts: Callable[[], Starts] = Starts
     certificate: Callable[[], pb.Validity | None] = lambda: None
 
 
@@ -240,7 +241,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             highest_id=membership.highest_id,
             activity=self._sources.activity() if request.activity and not caller.is_scoped else None,
             memory_bytes=self._sources.memory(),
-            starts=self._sources.starts(),
+            starts=self._sources.starts().times,
+            planned_starts=self._sources.starts().planned,
             certificate=self._sources.certificate(),
             copies=subscriber_statuses(engine, packing),
             followed=site_status(engine),

@@ -87,12 +87,10 @@ groups:
 
       - alert: RaftStorageNodeRestarts
         # A node that crashes right after it starts is rarely up during a scrape, hence last_over_time.
-        expr: |
-          changes(process_start_time_seconds[1h]) > 3
-            and on (namespace, job, instance) last_over_time(raftstorage_node_term[1h])
+        expr: last_over_time(raftstorage_node_unplanned_starts[15m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.instance }} started {{ $value }} times within an hour.
+          summary: Node {{ $labels.instance }} started {{ $value }} times within an hour without a clean stop.
           runbook: docs/operations/alerts.md#raftstoragenoderestarts
 
       - alert: RaftStorageDiskFull

@@ -100,6 +100,17 @@ def test_check_validates_the_options_without_starting(node: OneNode) -> None:
     assert not node.directory.exists()
 
 
+def test_only_a_start_after_a_clean_stop_is_planned(node: OneNode, metrics) -> None:
+    node.stop(node.start())
+    process = node.start()
+    process.kill()
+    process.wait()
+    node.start()
+    status = admin_status(node.address)
+    assert (len(status.starts), list(status.planned_starts)) == (3, [status.starts[1]])
+    assert ("raftstorage_node_unplanned_starts", {}, 2.0) in metrics(node.metrics)
+
+
 def test_a_node_survives_sighup(node: OneNode) -> None:
     process = node.start()
     os.kill(process.pid, signal.SIGHUP)

@@ -120,7 +120,7 @@ tests:
   - name: a node crashes as soon as it has started, and is scraped while it is down
     interval: 1m
     input_series:
-      - {series: 'process_start_time_seconds{job="objects", instance="a"}', values: '0 stale _x4 360 stale _x4 720 stale _x4 1080 stale _x4 1440 stale'}
+      - {series: 'raftstorage_node_unplanned_starts{job="objects", instance="a"}', values: '0 stale _x4 1 stale _x4 2 stale _x4 3 stale _x4 4 stale'}
       - {series: 'raftstorage_node_term{job="objects", instance="a"}', values: '7 stale _x4 7 stale _x4 7 stale _x4 7 stale _x4 7 stale'}
     alert_rule_test:
       - alertname: RaftStorageNodeRestarts
@@ -128,13 +128,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: objects, instance: a}
             exp_annotations:
-              summary: Node a started 4 times within an hour.
+              summary: Node a started 4 times within an hour without a clean stop.
               runbook: docs/operations/alerts.md#raftstoragenoderestarts
 
   - name: a node crashes every ten minutes, and leadership moves every minute
     interval: 1m
     input_series:
-      - {series: 'process_start_time_seconds{job="objects", instance="a"}', values: '0x9 600x9 1200x9 1800x9 2400x20'}
+      - {series: 'raftstorage_node_unplanned_starts{job="objects", instance="a"}', values: '0x9 1x9 2x9 3x9 4x20'}
       - {series: 'process_start_time_seconds{job="shop", instance="x"}', values: '0+60x60'}
       - {series: 'raftstorage_node_term{job="objects", instance="a"}', values: '1+1x60'}
       - {series: 'raftstorage_node_voters{job="objects", instance="a"}', values: '3x60'}
@@ -144,7 +144,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: objects, instance: a}
             exp_annotations:
-              summary: Node a started 4 times within an hour.
+              summary: Node a started 4 times within an hour without a clean stop.
               runbook: docs/operations/alerts.md#raftstoragenoderestarts
       - alertname: RaftStorageElections
         eval_time: 30m

@@ -66,6 +66,7 @@ tests:
       - {series: 'raftstorage_node_role{instance="a", role="follower"}', values: '0x28 _ 0x28 _ 0x28'}
       - {series: 'raftstorage_node_voters{instance="a"}', values: '1x28 _ 1x28 _ 1x28'}
       - {series: 'raftstorage_node_spare_voters{instance="a"}', values: '0x28 _ 0x28 _ 0x28'}
-      - {series: 'process_start_time_seconds{instance="a"}', values: '1x28 _ 1740x28 _ 3480x28'}
+      - {series: 'process_start_time_seconds{instance="a"}', values: '0+60x5 300x22 _ 1740x28 _ 3480x28'}
+      - {series: 'raftstorage_node_unplanned_starts{instance="a"}', values: '1x28 _ 1x28 _ 0x28'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS[80m])', eval_time: 80m, exp_samples: []}

@@ -203,6 +203,9 @@ def test_a_crash_loop_is_reported() -> None:
     reply.starts.append(99_999.0)
     (found,) = diagnose(statuses)
     assert found.text.startswith("node 3 keeps restarting: 4 times within the last hour, most recently 1 s")
+    reply.planned_starts.append(99_990.0)
+    assert diagnose(statuses) == [], "a start after a clean stop does not count"
+    del reply.planned_starts[:]
     reply.clock += 1200
     assert diagnose(statuses) == [], "the node has been stable since"
 
