@@ -1,4 +1,4 @@
-"""Safe extraction of object references from ZODB records, without unpickling them.
+"""Safe extraction of class names and object references from ZODB records, without unpickling them.
 
 zodbpickle's `noload` finds the same references in well-formed records, but it builds tuples and hashes them as
 keys. Ten megabytes of nested tuples crash the process, and five bytes with a high memo index allocate gigabytes.
@@ -18,6 +18,7 @@ import re
 import zlib
 from binascii import unhexlify
 from collections.abc import Generator, Iterator
+from typing import NamedTuple
 
 #: `scan` yields after this many opcodes, which take about 1 ms.
 OPCODES_PER_STEP = 5000
@@ -64,7 +65,112 @@ def scan(data: bytes, found: list[bytes]) -> Iterator[None]:
         raise ValueError("not a ZODB record: the pickle is truncated, or refers to a missing value") from None
 
 
+# ---- classes ------------------------------------------------------------------------------------------------
+
+#: A record's class must be named within this number of leading bytes.
+MAX_CLASS_BYTES = 1024
+#: The first pickle of nearly every record: a top-level class, without arguments.
+_SIMPLE_CLASS = re.compile(rb"\x80.c([\w.]+)\n(\w+)\nq.\.", re.DOTALL)
+#: Opcodes that may come before or between the names: PROTO, FRAME, MARK, and those that write to the memo.
+_FILLER = re.compile(rb"(?:\x80[\1-\5]|\x95.{8}|\(|q.|r.{4}|p\d+\n|\x94)*", re.DOTALL)
+_GLOBAL = re.compile(rb"c([^\n]+)\n([^\n]+)\n")
+#: Protocols before 4 write a nested class as `getattr(Outer, "Inner")`, and repeat `getattr` from the memo.
+_GETATTR = re.compile(rb"c(?:builtins|__builtin__)\ngetattr\n|h.", re.DOTALL)
+_CALL = re.compile(rb"[\x86t](?:q.)?R", re.DOTALL)
+_TEXT_WIDTHS = {pickle.SHORT_BINSTRING: 1, pickle.BINSTRING: 4, pickle.SHORT_BINUNICODE: 1, pickle.BINUNICODE: 4}
+
+
+class RecordClass(NamedTuple):
+    """The class that a record names. The names are untrusted text, and the name of a nested class has dots."""
+
+    module: str
+    name: str
+    #: Whether the record pairs the class with arguments for `__new__`, which may be None.
+    has_arguments: bool = False
+
+    @property
+    def dotted_name(self) -> str:
+        return f"{self.module}.{self.name}"
+
+
+def record_class(data: bytes) -> RecordClass | None:
+    """Return the class of a record, or None if it is unreadable, as in an encrypted record.
+
+    Nothing is imported. Only the start of the record is needed, and only the start is decompressed.
+    """
+    if simple := _SIMPLE_CLASS.match(data, 0, MAX_CLASS_BYTES):
+        return RecordClass(simple[1].decode(), simple[2].decode())
+    try:
+        return _ClassParser(_unwrap_start(data)).parse()
+    except (ValueError, zlib.error):
+        return None
+
+
+def may_have_attribute(data: bytes, name: str) -> bool:
+    """Return False if an unwrapped record cannot have the attribute. True proves nothing: read the state."""
+    return name.encode() in data
+
+
+def _unwrap_start(data: bytes) -> bytes:
+    limit = MAX_CLASS_BYTES << MAX_WRAPPER_LAYERS  # each hex wrapper doubles the size
+    for _ in range(MAX_WRAPPER_LAYERS - 1):
+        if data.startswith(b".z"):
+            data = zlib.decompressobj().decompress(data[2:limit], limit)
+        elif data.startswith(b".h"):
+            data = unhexlify(data[2:limit])
+    return data[:MAX_CLASS_BYTES]
+
+
+class _ClassParser:
+    """Reads `cls`, `(cls, arguments)` or `((module, name), arguments)`. Raises ValueError for other pickles."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._at = 0
+
+    def parse(self) -> RecordClass:
+        depth = 0
+        while self._read(_GETATTR):
+            depth += 1
+        if found := self._read(_GLOBAL):
+            module, name = found[1].decode(), found[2].decode()
+        else:
+            module, name = self._read_text(), self._read_text()
+            if self._peek() == pickle.STACK_GLOBAL:
+                self._at += 1
+        for _ in range(depth):
+            name += f".{self._read_text()}"
+            if not self._read(_CALL):
+                raise ValueError("expected a call of getattr")
+        return RecordClass(module, name, self._peek() != pickle.STOP)
+
+    def _peek(self) -> bytes:
+        """Advance to the next significant opcode, and return it."""
+        if filler := _FILLER.match(self._data, self._at):
+            self._at = filler.end()
+        return self._data[self._at : self._at + 1]
+
+    def _read(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
+        self._peek()
+        if found := pattern.match(self._data, self._at):
+            self._at = found.end()
+        return found
+
+    def _read_text(self) -> str:
+        width = _TEXT_WIDTHS.get(self._peek(), 0)
+        start = self._at + 1 + width
+        self._at = start + int.from_bytes(self._data[self._at + 1 : start], "little")
+        if not start < self._at <= len(self._data):
+            raise ValueError("expected a name")
+        return self._data[start : self._at].decode()
+
+
 # ---- wrapped records ----------------------------------------------------------------------------------------
+
+
+def is_wrapped(data: bytes) -> bool:
+    """Return whether a record has the prefix of a storage wrapper."""
+    return data.startswith(b".")
 
 
 def unwrap(data: bytes) -> bytes:

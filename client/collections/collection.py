@@ -25,6 +25,7 @@ from raftstorage.client.objects.index_state import (
     state_of,
 )
 from raftstorage.client.objects.index_update import fail_if_interrupted
+from raftstorage.client.objects.record_kinds import CollectionBase
 from raftstorage.proto.tids import Z64
 
 from ..objects.classes import ClassResolver
@@ -73,7 +74,7 @@ SIZE_COUNTERS = 8
 REINDEX_BATCH_MEMBERS = 1000
 
 
-class Collection(Persistent, Generic[Member]):  # type: ignore[misc]
+class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[misc]
     """A set of persistent objects that can be searched by their attributes.
 
     The database keeps the indexes up to date automatically, whichever code changes a member. Only stored

@@ -16,6 +16,7 @@ from types import FunctionType
 from typing import Any, Protocol
 
 from persistent import Persistent
+from raftstorage.client.objects.record_kinds import is_collection
 
 from .collation import base_letters
 from .declared import nocase
@@ -216,8 +217,7 @@ def _is_value_list(argument: Any) -> bool:
         return isinstance(argument, Iterable) and not isinstance(argument, str | bytes | bytearray)
     cls = type(argument)
     is_btrees_set = hasattr(cls, "minKey") and not hasattr(cls, "items")
-    is_collection = hasattr(cls, "update_indexes")
-    return isinstance(argument, Sequence | Set) or is_btrees_set or is_collection
+    return isinstance(argument, Sequence | Set) or is_btrees_set or is_collection(argument)
 
 
 def starts_with(text: str) -> Condition:

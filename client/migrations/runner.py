@@ -29,13 +29,14 @@ from raftstorage.client.objects.error_context import (
     format_route,
 )
 from raftstorage.client.objects.export import rewrite_record
+from raftstorage.client.objects.record_kinds import is_collection_record
 from raftstorage.client.objects.strict import UntrackedChange
 from raftstorage.proto.tids import Z64, next_tid
 from transaction.interfaces import TransientError
 
 from ..objects.change_feed import ChangesLost
 from ..zodb import Broken, POSException
-from .scan import ClassFilter, iter_records, make_name_filter, may_be_collection
+from .scan import ClassFilter, iter_records, make_name_filter
 from .state import (
     StepState,
     VisitedBitmap,
@@ -330,7 +331,7 @@ class _StepRunner:
         state = self._transactions.run(begin, self._note)
         if not state["done"]:
             of_class = ClassFilter(step.each, self._db.classes) if step.each else None
-            self._matches = of_class or make_name_filter(step.renamed)
+            self._matches = of_class or make_name_filter(step.renamed, self._db.classes)
             self._migrate_all(state["next"], state["since"], state["read"])
             if of_class and of_class.missing:
                 missing = ", ".join(sorted(of_class.missing))
@@ -462,7 +463,8 @@ class _StepRunner:
                 connection.changes().flush()
             connection.changes().put(oid, new, None, serial)
             connection.invalidate([oid])
-        collection = connection.indexing.collection(int.from_bytes(oid)) if may_be_collection(record) else None
+        is_collection = is_collection_record(new, connection.db().classes)
+        collection = connection.indexing.collection(int.from_bytes(oid)) if is_collection else None
         return (collection is not None and collection.update_class_name()) or new != record
 
     def _require_ownership(self, connection: Connection) -> Any:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 import struct
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from raftstorage.client.objects.serialize import Unpickler
+from raftstorage.client.objects.record_kinds import is_collection_record, resolve_class
+from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import Z64, next_tid
 
 from ..objects.classes import ClassResolver
@@ -17,9 +17,6 @@ from ..zodb import Broken, POSException
 
 #: An upper bound for all tids.
 MAX_TID = b"\x7f" + b"\xff" * 7
-#: Matches the start of most records: a complete pickle that only names the class. The first name in a longer
-#: pickle does not identify the class. For example, it is `getattr` for every nested class.
-_CLASS_PREFIX = re.compile(rb"\x80.c[^\n]+\n[^\n]+\n(?:q.)?\.", re.DOTALL)
 
 
 def iter_records(storage: Any, start: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -74,35 +71,24 @@ class ClassFilter:
         self.missing: set[str] = set()
         self._cls = cls
         self._classes = classes
-        self._results: dict[bytes, bool] = {}
+        self._results: dict[RecordClass | None, bool] = {}
 
     def __call__(self, record: bytes) -> bool:
-        prefix = _CLASS_PREFIX.match(record)  # no match for a nested class, arguments, or a name given as strings
-        known = self._results.get(prefix[0]) if prefix else None
-        if known is None:
-            known = self._matches_class(record)
-            if prefix:
-                self._results[prefix[0]] = known
-        return known
+        named = record_class(record)
+        if named not in self._results:
+            self._results[named] = self._matches_class(named)
+        return self._results[named]
 
-    def _matches_class(self, record: bytes) -> bool:
-        try:
-            found = Unpickler(record, self._classes.find, lambda reference: None).load()
-            while type(found) is tuple:
-                found = self._classes.find(*found) if type(found[0]) is str else found[0]
-        except Exception:  # the record is unreadable, so no program could load it
+    def _matches_class(self, named: RecordClass | None) -> bool:
+        found = resolve_class(named, self._classes)
+        if found is None:  # the record is unreadable, so no program could load it
             return False
         if issubclass(found, Broken):
             self.missing.add(f"{found.__module__}.{found.__name__}")
         return issubclass(found, self._cls)
 
 
-def may_be_collection(record: bytes) -> bool:
-    """Return whether a record contains the attribute names of a collection or of a collection subclass."""
-    return b"_trees" in record and b"_of" in record
-
-
-def make_name_filter(names: Iterable[str]) -> Callable[[bytes], bool]:
+def make_name_filter(names: Iterable[str], classes: ClassResolver) -> Callable[[bytes], bool]:
     """Return a predicate that tests whether a record mentions any of these classes or modules.
 
     The name may be the record's own class, a class in its state, or the class of an object that it refers to. The
@@ -120,7 +106,7 @@ def make_name_filter(names: Iterable[str]) -> Callable[[bytes], bool]:
 
     def has_name(record: bytes) -> bool:
         return (
-            may_be_collection(record)  # A collection stores its members' class name as a string.
+            is_collection_record(record, classes)  # A collection stores its members' class name as a string.
             or any(each in record for each in globals_)
             or any(each in record for each in modules)
             or any(all(any(text in record for text in part) for part in pair) for pair in pairs)

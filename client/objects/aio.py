@@ -28,7 +28,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, overload
 
 from persistent import Persistent
 from raftstorage.client.errors import StorageBusy
@@ -47,8 +47,6 @@ from .strict import guard_thread_transaction
 if TYPE_CHECKING:
     from raftstorage.client.errors import CommitOutcomeUnknown
 
-    from ..collections.query import Query
-
 Result = TypeVar("Result")
 
 #: How long a cancelled task keeps waiting for its worker thread, so that a commit that is about to succeed is not
@@ -56,9 +54,18 @@ Result = TypeVar("Result")
 CANCEL_GRACE_SECONDS = 1.0
 
 Member = TypeVar("Member")
+Member_co = TypeVar("Member_co", covariant=True)
 
 #: Attributes that identify classes with declared fields: dataclasses, attrs classes and pydantic models.
 FIELD_LIST_ATTRIBUTES = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields__")
+
+
+class _Query(Protocol[Member_co]):
+    """A collection's `Query`, as far as type checkers need it to infer the type of the members."""
+
+    def __iter__(self) -> Iterator[Member_co]: ...
+
+    def one(self) -> Member_co: ...
 
 
 class CallAbandoned(Exception):
@@ -506,7 +513,7 @@ class AsyncConnection:
         return self._require_connection().root
 
     @overload
-    async def load(self, start: Query[Member]) -> list[Member]: ...
+    async def load(self, start: _Query[Member]) -> list[Member]: ...
     @overload
     async def load(self, start: Any, *steps: Any, path: str = "", depth: int = 0) -> list[Any]: ...
 

@@ -33,6 +33,7 @@ from .index_update import IndexUpdater
 from .load_guard import NotLoaded
 from .mvcc import HistoricalSnapshot
 from .read_set import ReadSet
+from .record_kinds import is_collection
 from .revert_plan import SharedPolicy
 from .serialize import RecordReader, RecordWriter
 from .strict import StrictChecker
@@ -597,7 +598,7 @@ class Connection:
                 f"{format_object(type(obj), None)} lost its state when its transaction was aborted: "
                 "create a new object"
             )
-        if hasattr(type(obj), "_require_unindexed"):  # a collection
+        if is_collection(obj):
             obj._require_unindexed()
         if oid is None:
             oid = self.snapshot.storage.new_oid()
@@ -721,7 +722,7 @@ class Root:
     def __setitem__(self, key: str, value: Any) -> None:
         self._mapping[key] = value
         # Add a collection immediately, so that it can be queried before the commit.
-        if hasattr(value, "update_indexes") and value._p_jar is None:
+        if is_collection(value) and value._p_jar is None:
             self._mapping._p_jar.add(value)
 
     def __delitem__(self, key: str) -> None:

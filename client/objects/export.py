@@ -22,20 +22,21 @@ from typing import IO, TYPE_CHECKING, Any
 from persistent import Persistent
 from raftstorage.proto.records import references
 
-from ..zodb import Broken, POSException, blob
+from ..zodb import Broken, POSException
 from ..zodb.pickles import Pickler, replace_fallback_names
 from .error_context import format_error
-from .index_state import is_collection, strip_index_state
+from .index_state import strip_index_state
+from .record_graph import PREFETCH_BATCH_SIZE
+from .record_kinds import is_blob, is_collection_record
 from .serialize import Unpickler
 
 if TYPE_CHECKING:
+    from .index_update import IndexingConnection
     from .interfaces import ObjectReader, ObjectWriter
 
 log = logging.getLogger(__name__)
 
 BEGIN, BLOB, END = b"ZEXP", b"\0BLOBSTART", b"\xff" * 16
-#: The number of records to prefetch per round trip.
-PREFETCH_BATCH_SIZE = 1000
 #: A copy that is larger than this is buffered in a temporary file.
 MAX_MEMORY_BYTES = 1 << 20
 
@@ -62,7 +63,7 @@ def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
                 continue
             count += 1
             out.write(oid + len(record).to_bytes(8) + record)
-            if is_blob(connection, record):
+            if is_blob(record, connection.db().classes):
                 with Path(connection.blob_path(oid, serial)).open("rb") as data:
                     out.write(BLOB + os.fstat(data.fileno()).st_size.to_bytes(8))
                     shutil.copyfileobj(data, out)
@@ -73,7 +74,7 @@ def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
     return count
 
 
-def import_(connection: ObjectWriter, file: File) -> Any:
+def import_(connection: IndexingConnection, file: File) -> Any:
     """Implement `Connection.import_`."""
     changes = connection.changes()
     before = changes.savepoint()
@@ -91,12 +92,12 @@ def import_(connection: ObjectWriter, file: File) -> Any:
                 raise POSException.ExportError("Invalid export header")
             while (head := _read_exactly(source, 16)) != END:
                 record = _read_exactly(source, int.from_bytes(head[8:]))
-                path = _read_blob_to_file(connection, source) if is_blob(connection, record) else None
+                path = _read_blob_to_file(connection, source) if is_blob(record, connection.db().classes) else None
                 changes.put(map_oid(head[:8]), rewrite_record(record, connection, map_oid, is_copy=True), path)
-                if is_collection(record):
+                if is_collection_record(record, connection.db().classes):
                     collections.append(map_oid(head[:8]))
         for oid in collections:
-            connection.get(oid).reindex()
+            connection.indexing.collection(int.from_bytes(oid)).reindex()
     except BaseException:
         before.rollback()
         raise
@@ -105,7 +106,7 @@ def import_(connection: ObjectWriter, file: File) -> Any:
     return connection.get(next(iter(oids.values())))
 
 
-def copy(connection: ObjectWriter, start: Persistent) -> Any:
+def copy(connection: IndexingConnection, start: Persistent) -> Any:
     """Implement `Connection.copy`."""
     require_persistent(start)
     source: Any = start._p_jar
@@ -144,10 +145,6 @@ def _read_exactly(source: IO[bytes], size: int) -> bytes:
     if len(data) != size:
         raise POSException.ExportError("Truncated export file")
     return data
-
-
-def is_blob(connection: ObjectReader, record: bytes) -> bool:
-    return b"lob" in record[:200] and isinstance(connection.reader.make_ghost(record), blob.Blob)
 
 
 def _read_blob_to_file(connection: ObjectReader, source: IO[bytes]) -> str:

@@ -27,6 +27,8 @@ from io import BytesIO
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
+from raftstorage.proto.records import may_have_attribute
+
 from ..zodb import POSException
 from ..zodb.pickles import PROTOCOL
 
@@ -43,10 +45,8 @@ WAITING = "__waiting__"
 #: The name of a collection's full-text index. Other indexes are named after their attributes, as in `title`,
 #: `nocase(email)` and `(customer, nocase(name))`.
 TEXT_INDEX = "*"
-#: The module of the index node classes. Its name appears at the start of each index record.
+#: The module of the index node classes.
 INDEX_MODULE = "raftstorage.client.collections.index_trees"
-#: Module names that identify index and collection records, and the number of leading bytes to search for them.
-_INDEX, _COLLECTION, _NAMED_BYTES = INDEX_MODULE.encode(), b"raftstorage.client.collections.collection", 100
 
 #: The classes that can appear in index keys, because `sort_key` leaves their values unchanged.
 KEY_TYPES = {("decimal", "Decimal"), ("datetime", "time"), ("datetime", "timedelta")}
@@ -163,16 +163,6 @@ def strip_index_state(state: Any) -> Any:
     return state
 
 
-def is_index(record: bytes | None) -> bool:
-    """Return whether `record` is the record of an index node."""
-    return record is not None and record.find(_INDEX, 0, _NAMED_BYTES) >= 0
-
-
-def is_collection(record: bytes) -> bool:
-    """Return whether `record` is the record of a collection."""
-    return record.find(_COLLECTION, 0, _NAMED_BYTES) >= 0
-
-
 def changed_indexes(old: IndexEntries, new: IndexEntries) -> set[str]:
     """Return the names of the indexes whose value in `new` is missing from `old` or differs from it."""
     return {name for name, value in new.items() if name not in old or old[name] != value}
@@ -192,7 +182,7 @@ def merge_entries(old: IndexEntries, now: IndexEntries, new: IndexEntries) -> In
 
 def entries_in_record(connection: ObjectReader, oid: bytes, record: bytes | None) -> dict[int, IndexEntries]:
     """Return the index entries in a record, by collection id."""
-    if record is None or INDEXED.encode() not in record:
+    if record is None or not may_have_attribute(record, INDEXED):
         return {}
     return entries_in_state(connection.reader.load_state(record), int.from_bytes(oid))
 
@@ -211,7 +201,7 @@ def load_backlinks(connection: ObjectReader, oid: bytes) -> dict[str, Any]:
         record = connection.load(oid)[0]
     except POSException.POSKeyError:
         return {}
-    if PART_OF.encode() not in record and WANTED_BY.encode() not in record:
+    if not (may_have_attribute(record, PART_OF) or may_have_attribute(record, WANTED_BY)):
         return {}
     state = attributes_in(connection.reader.load_state(record))
     return {name: state[name] for name in (PART_OF, WANTED_BY) if name in state}

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 import transaction
 from raftstorage.client.storage.guards import veto_commit
 
-from ..zodb import POSException
+from ..zodb import Broken, POSException
+from .error_context import format_object
 from .index_state import (
-    INDEX_MODULE,
     INDEXED,
     PART_OF,
     WAITING,
@@ -36,6 +36,7 @@ from .index_state import (
     set_entries,
 )
 from .interfaces import DatabaseContext, ObjectWriter
+from .record_kinds import is_collection, is_collection_record, is_index_node
 
 if TYPE_CHECKING:
     from .index_state_table import IndexStateTable
@@ -266,12 +267,25 @@ class IndexUpdater:
             owner._p_changed = True
 
     def collection(self, number: int) -> Any:
-        """Return the collection with the given id, or None if it no longer exists."""
+        """Return the collection with the given id, or None if it no longer exists.
+
+        Raises StateLoadError if the collection's class is missing, because its indexes could not be maintained.
+        """
+        connection, oid = self._connection, number.to_bytes(8)
         try:
-            found = self._connection.get(number.to_bytes(8))
-            return found if hasattr(found, "update_indexes") else None
+            found = connection.get(oid)
+            if is_collection(found):
+                return found
+            if isinstance(found, Broken) and is_collection_record(
+                connection.load(oid)[0], connection.db().classes
+            ):
+                raise POSException.StateLoadError(
+                    f"cannot update the indexes of {format_object(type(found), oid)}: its class cannot be "
+                    "imported, or is not allowed. Make the class available to this program"
+                )
         except POSException.POSKeyError:
-            return None
+            pass
+        return None
 
 
 class StoredMember(NamedTuple):
@@ -413,6 +427,6 @@ def _store_changes(
     for oid, serial in latest.read_set.serials.items():
         if oid not in involved and oid not in known:
             storage.checkCurrentSerialInTransaction(oid, serial, data)
-            if type(latest.cache.get(oid)).__module__ == INDEX_MODULE:
+            if is_index_node(latest.cache.get(oid)):
                 involved.add(oid)
     return involved

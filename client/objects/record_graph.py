@@ -8,15 +8,16 @@ from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftstorage.proto.records import references
+from raftstorage.proto.records import may_have_attribute, references
 from raftstorage.proto.tids import Z64
 
 from ..zodb import POSException
-from .export import PREFETCH_BATCH_SIZE
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader
 
+#: The number of records to prefetch per round trip.
+PREFETCH_BATCH_SIZE = 1000
 #: Attributes that point from an object to its container.
 PARENT_ATTRIBUTES = ("__parent__", "_parent", "parent")
 
@@ -31,7 +32,8 @@ class Edges(NamedTuple):
 def read_edges(record: bytes) -> Edges:
     """Return a record's strong references within its own database. Raises ValueError if it is unreadable."""
     children = references(record)
-    attributes = read_attribute_references(record) if children and b"parent" in record else []
+    may_have_parent = children and any(may_have_attribute(record, name) for name in PARENT_ATTRIBUTES)
+    attributes = read_attribute_references(record) if may_have_parent else []
     parents = [oid for name, oid in attributes if name in PARENT_ATTRIBUTES]
     for oid in parents:
         children.remove(oid)
@@ -116,15 +118,19 @@ class _PlaceholderUnpickler(pickle.Unpickler):
         return reference
 
 
-def read_attribute_references(record: bytes) -> list[tuple[str, bytes]]:
-    """Return the name and oid of each attribute whose value is itself a persistent object."""
+def read_placeholder_state(record: bytes) -> Any:
+    """Return the state in a record, with placeholders for all instances and references."""
     unpickler = _PlaceholderUnpickler(BytesIO(record), encoding="latin-1")
     try:
         unpickler.load()  # skip the class pickle
-        state = unpickler.load()
+        return unpickler.load()
     finally:
         copyreg.clear_extension_cache()  # this process-wide cache must not keep a placeholder
-    found = []
+
+
+def read_attribute_references(record: bytes) -> list[tuple[str, bytes]]:
+    """Return the name and oid of each attribute whose value is itself a persistent object."""
+    state, found = read_placeholder_state(record), []
     for attributes in state if type(state) is tuple else (state,):  # a class with slots has two dictionaries
         for name, value in attributes.items() if type(attributes) is dict else ():
             pid = getattr(value, "persistent_id", None)

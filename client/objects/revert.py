@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from persistent import Persistent
 
-from .export import is_blob, require_persistent
+from .export import require_persistent
 from .index_state import (
     IndexEntries,
     entries_in_record,
@@ -21,6 +21,7 @@ from .index_state import (
 )
 from .mvcc import current_serial
 from .record_graph import iter_prefetched, load_record
+from .record_kinds import is_blob
 from .revert_plan import RevertPlan, RevertRefused, SharedPolicy, describe_object, describe_shared, plan_revert
 
 if TYPE_CHECKING:
@@ -69,7 +70,8 @@ def apply_plan(
             members[oid] = _members_of(connection, oid)
         for oid in iter_prefetched(plan.changed, source, connection):
             record, serial = source.load(oid)
-            file = _copy_blob_file(connection, source, oid, serial) if is_blob(connection, record) else None
+            has_file = is_blob(record, connection.db().classes)
+            file = _copy_blob_file(connection, source, oid, serial) if has_file else None
             changed[oid] = load_entries(connection, oid)
             if found := load_backlinks(connection, oid):
                 links[oid] = found

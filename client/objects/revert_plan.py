@@ -14,12 +14,11 @@ from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
+from raftstorage.proto.records import may_have_attribute
 from raftstorage.proto.tids import Z64
 
 from ..zodb import POSException
 from .error_context import format_object
-from .export import is_blob
-from .index_state import is_collection, is_index
 from .record_graph import (
     PARENT_ATTRIBUTES,
     Edges,
@@ -29,6 +28,7 @@ from .record_graph import (
     read_edges,
     traverse,
 )
+from .record_kinds import is_blob, is_collection_record, is_index_record
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader
@@ -128,7 +128,7 @@ def is_zope_object(connection: ObjectReader, oid: bytes) -> bool:
 
 def is_zope_database(connection: ObjectReader) -> bool:
     """Return whether the root holds a Zope application."""
-    if ZOPE_ROOT_KEY.encode() not in (load_record(connection, Z64) or b""):
+    if not may_have_attribute(load_record(connection, Z64) or b"", ZOPE_ROOT_KEY):
         return False
     root = connection.root()
     application: Any = root.get(ZOPE_ROOT_KEY) if hasattr(root, "get") else None
@@ -230,14 +230,14 @@ class _PastGraph:
             self._on_object()
             record, serial = self._source.load(oid)
             self._edges[oid] = read_edges(record)
-            if is_collection(record):
+            if is_collection_record(record, self._connection.db().classes):
                 self.collections.add(oid)
             current = load_record(self._connection, oid)
             if current is None:
                 self.missing.add(oid)
             # All revisions of a blob have the same record.
             if current != record or (
-                self._connection.load(oid)[1] != serial and is_blob(self._connection, record)
+                self._connection.load(oid)[1] != serial and is_blob(record, self._connection.db().classes)
             ):
                 self.changed.add(oid)
         return self._edges[oid]
@@ -270,7 +270,9 @@ def _find_shared(
     def visit_outside(oid: bytes) -> Iterable[bytes]:
         on_object()
         found, record = read(oid)
-        collection = oid if is_collection(record) else collection_of.get(oid, oid) if is_index(record) else None
+        collection = collection_of.get(oid, oid) if is_index_record(record) else None
+        if is_collection_record(record, connection.db().classes):
+            collection = oid
         for each in found:
             if each not in subtree:
                 if collection is not None:

@@ -14,8 +14,8 @@ from zope.interface import implementer
 
 from ..zodb import POSException, TransactionMetaData, blob, interfaces
 from .error_context import explain_conflicts, foreign_object_error, format_object, record_own_commit
-from .index_state import is_collection, is_index
 from .index_update import INDEX_RETRY_TIMEOUT_SECONDS, IndexingConnection, StoredMember, store_indexes
+from .record_kinds import is_collection_record, is_index_record
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -187,9 +187,9 @@ class TransactionChanges:
         connection, storage = self._connection, self._connection.snapshot.storage
         touched = connection.indexing.touched
         for oid, serial, record, file in self.all_records():
-            if is_index(record):
+            if is_index_record(record):
                 self._indexes.add(oid)
-            elif is_collection(record):  # A new or redeclared collection: only this transaction knows its indexes.
+            elif is_collection_record(record, connection.db().classes):
                 self._can_recompute_indexes = False
             if file is None:
                 try:
@@ -243,7 +243,7 @@ class TransactionChanges:
     def _is_index_node(self, oid: bytes) -> bool:
         """Return whether `oid` is an index node that the transaction changed or read, even if no longer cached."""
         try:
-            return oid in self._indexes or is_index(self._connection.snapshot.load(oid)[0])
+            return oid in self._indexes or is_index_record(self._connection.snapshot.load(oid)[0])
         except POSException.POSKeyError:
             return False
 
@@ -363,7 +363,7 @@ class TransactionChanges:
         A savepoint must have been created first.
         """
         assert self._saved is not None  # noqa: S101
-        self._can_recompute_indexes = self._can_recompute_indexes and not is_index(record)
+        self._can_recompute_indexes = self._can_recompute_indexes and not is_index_record(record)
         self._saved.store(oid, serial, record, file)
         if serial == Z64:
             self._saved.new.add(oid)

@@ -16,9 +16,9 @@ from raftstorage.proto.util.text import format_count
 from ..zodb import POSException
 from .error_context import MEMBERS_STEP, find_route, format_object, format_route
 from .history import undo_id
-from .index_state import is_collection, is_index
 from .index_update import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, store_indexes
 from .mvcc import current_serial
+from .record_kinds import is_collection_record, is_index_record
 
 if TYPE_CHECKING:
     from .interfaces import DatabaseContext, ObjectReader
@@ -62,7 +62,9 @@ def undo(
     storage.tpc_begin(data)
     try:
         for tid in tids:
-            done = storage.undo(undo_id(tid), data, is_index) if is_ours else storage.undo(undo_id(tid), data)
+            done = (
+                storage.undo(undo_id(tid), data, is_index_record) if is_ours else storage.undo(undo_id(tid), data)
+            )
             oids = done[1] if done else ()
             changed |= dict.fromkeys(oids, tid)
             if Z64 in oids:
@@ -136,7 +138,7 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
             now = snapshot.load(oid)[0]
         except POSException.POSKeyError:
             now = None
-        if record and now and is_collection(record):
+        if record and now and is_collection_record(record, database.classes):
             raise POSException.UndoError(
                 "the transaction changed the declaration of a collection: apply the earlier declaration instead",
                 oid,
@@ -148,7 +150,8 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
     while True:
         try:
             indexes = store_indexes(database, storage, data, members, undone)
-        except (ValueError, TypeError) as error:  # NotUnique, StillReferred, or a value that cannot be indexed
+        # NotUnique, StillReferred, a value that cannot be indexed, or a collection whose class is missing
+        except (ValueError, TypeError, POSException.StateLoadError) as error:
             raise POSException.UndoError(str(error)) from error
         try:
             return indexes.union(storage.tpc_vote(data) or ())

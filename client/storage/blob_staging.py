@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
-import zlib
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +17,7 @@ from raftstorage.client.cluster import blobs as remote
 from raftstorage.client.cluster.blobs import SmallUpload, supports_blobs, upload
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.records import RecordClass, is_wrapped, record_class
 from raftstorage.proto.tids import Z64
 
 from ..cluster import Cluster
@@ -32,18 +31,7 @@ log = logging.getLogger(__name__)
 
 #: Maximum total size of the small blob uploads that are in flight concurrently.
 WINDOW_BYTES = 2 << 20
-#: Matches the class reference at the start of a record that no storage wrapper has transformed.
-_CLASS = re.compile(rb"(?:\x80[\1-\5])?\(*c[a-zA-Z_][\w.]*\n[a-zA-Z_][\w.]*\n")
-#: The prefix of a record compressed by zc.zlibstorage, and the number of bytes needed to find the record's class.
-_COMPRESSED_PREFIX, _CLASS_PREFIX_BYTES = b".z", 1024
-#: Patterns for the class reference in a Zope 2 record: its prefix, a name, and the memo opcode after a name. The
-#: length before each name is checked too, so that encrypted data is not mistaken for such a record.
-_OLD_PREFIX = re.compile(rb"(?:\x80[\1-\5])?\(*")
-_OLD_NAME = re.compile(rb"[a-zA-Z_][\w.]*")
-_OLD_MEMO = re.compile(rb"(?:q.|r.{4})?", re.DOTALL)
-_OLD_SIZES = {b"U": 1, b"T": 4, b"X": 4}
-#: Matches the record of a blob whose class is exactly `ZODB.blob.Blob`.
-_BLOB = re.compile(rb"(?:\x80[\1-\3])?cZODB\.blob\nBlob\n(?:q.|r.{4}|p\d+\n)?\.", re.DOTALL)
+_BLOB_CLASS = RecordClass("ZODB.blob", "Blob")
 
 #: Opens the blob file of the record (oid, tid). Raises POSKeyError if the record has no blob.
 OpenBlob = Callable[[bytes, bytes], Any]
@@ -109,8 +97,8 @@ class PendingBlobs:
 
 
 def is_blob_record(data: bytes) -> bool:
-    """Return whether `data` is a blob's record. Unlike ZODB's function, this never imports the record's class."""
-    return _BLOB.match(data) is not None
+    """Return whether `data` is a blob's unwrapped record. Unlike ZODB's function, this imports no class."""
+    return not is_wrapped(data) and record_class(data) == _BLOB_CLASS
 
 
 def may_have_blob(data: bytes | None) -> bool:
@@ -121,28 +109,9 @@ def may_have_blob(data: bytes | None) -> bool:
     """
     if data is None:
         return False
-    if data.startswith(_COMPRESSED_PREFIX):
-        try:
-            data = zlib.decompressobj().decompress(
-                data[len(_COMPRESSED_PREFIX) : _CLASS_PREFIX_BYTES], _CLASS_PREFIX_BYTES
-            )
-        except zlib.error:
-            return True
-    return is_blob_record(data) or not (_CLASS.match(data) or _has_old_class(data))
-
-
-def _has_old_class(data: bytes) -> bool:
-    """Return whether a record starts with Zope 2's `((module, name), arguments)`. That format predates blobs."""
-    # the pattern always matches
-    at = _OLD_PREFIX.match(data).end()  # type: ignore[union-attr]
-    for _ in ("module", "name"):
-        width = _OLD_SIZES.get(data[at : at + 1], 0)
-        begin = at + 1 + width
-        end = begin + int.from_bytes(data[at + 1 : begin], "little")
-        if not width or _OLD_NAME.fullmatch(data, begin, end) is None:
-            return False
-        at = _OLD_MEMO.match(data, end).end()  # type: ignore[union-attr]
-    return True
+    found = record_class(data)
+    # Check the names too, because encrypted data can look like the start of a pickle.
+    return found is None or found == _BLOB_CLASS or not all(map(str.isidentifier, found.dotted_name.split(".")))
 
 
 def blob_opener(storage: Any) -> OpenBlob | None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 
 from raftstorage.client import errors as cluster
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.records import record_class
 from raftstorage.proto.tids import Z64
+from raftstorage.proto.util.text import sanitize_text
 
 from ..zodb import LockError, POSException
 
@@ -99,10 +100,6 @@ class InvalidRequest(POSException.StorageError, ValueError):
     """An argument is invalid, such as an oid that is not 8 bytes long. Nothing was changed."""
 
 
-#: Matches records from which ConflictError can read the class name without importing the class.
-_CLASS = re.compile(rb"(?:\x80[\1-\5])?\(?c[\w.]+\n[\w.]+\n")
-
-
 def conflict_error(failure: pb.Failure, data: bytes | None = None) -> Exception:
     """Return the ConflictError or ReadConflictError for a failure. `data` is the record that was rejected."""
     if not failure.oid:  # not a real conflict: an operator has aborted the transaction
@@ -110,8 +107,10 @@ def conflict_error(failure: pb.Failure, data: bytes | None = None) -> Exception:
     serials = (failure.serial or Z64, failure.expected_serial or Z64)
     if failure.reason == pb.READ_CONFLICT:
         return POSException.ReadConflictError(oid=failure.oid, serials=serials)
-    named = data if data and _CLASS.match(data) else None
-    return POSException.ConflictError(oid=failure.oid, serials=serials, data=named)
+    error = POSException.ConflictError(oid=failure.oid, serials=serials)
+    if found := record_class(data or b""):  # given the record, ZODB might import its class
+        error.class_name = sanitize_text(found.dotted_name)
+    return error
 
 
 def record_too_large(oid: bytes, size: int, limit: int, transaction_name: str = "") -> RecordTooLarge:

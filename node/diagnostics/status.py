@@ -5,18 +5,15 @@ This module does no I/O.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.records import record_class
 from raftstorage.proto.util.text import sanitize_text
 
 #: The number of leading digits of a client id that are displayed.
 SHORT_ID_LENGTH = 8
-#: A ZODB record starts with its class name, pickled with either the GLOBAL or the STACK_GLOBAL opcode.
-_GLOBAL = re.compile(rb"(?:\x80.)?[(]*c([^\n]{1,200})\n([^\n]{1,200})\n", re.DOTALL)
-_STACK_GLOBAL = re.compile(rb"(?:\x80.)?(?:\x95.{8})?[(]*\x8c(.)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,19 +110,8 @@ def class_name(record: bytes) -> str:
     """Return the `module.Class` name at the start of a record, or "" if it is unreadable, as when it is
     encrypted.
     """
-    found = _GLOBAL.match(record)
-    if found is not None:
-        return sanitize_text(b".".join(found.groups()).decode(errors="replace"))
-    found = _STACK_GLOBAL.match(record)
-    if found is None:
-        return ""
-    at = found.end()
-    module, rest = record[at : at + found[1][0]], record[at + found[1][0] :]
-    name = re.match(rb"\x94?\x8c(.)", rest, re.DOTALL)
-    if name is None:
-        return ""
-    full_name = module + b"." + rest[name.end() : name.end() + name[1][0]]
-    return sanitize_text(full_name.decode(errors="replace"))
+    found = record_class(record)
+    return "" if found is None else sanitize_text(found.dotted_name)
 
 
 def describe_client(client: pb.Client) -> str:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.objects.index_state import INDEX_MODULE, INDEXED, PART_OF, WANTED_BY, unpack_text_leaf
+from raftstorage.client.objects.record_kinds import COLLECTION_ATTRIBUTES
 from raftstorage.ops.inspection.pickle_reader import SET, Instance, Pairs, RecordSummary, Reference
 from raftstorage.proto.util.text import format_count
 
@@ -75,6 +76,13 @@ class Size:
     def __str__(self) -> str:
         about = "" if self.is_exact else "about "
         return f"{about}{format_count(self.count, 'item')}"
+
+
+def is_collection(record: Any) -> bool:
+    """Return whether a parsed record is a collection. A subclass is recognized by its state, without an import."""
+    return record.class_name == COLLECTION_CLASS or all(
+        get_attribute(record.state, name) is not None for name in COLLECTION_ATTRIBUTES
+    )
 
 
 def is_tree(class_name: str, state: Any) -> bool:

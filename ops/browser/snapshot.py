@@ -14,12 +14,12 @@ from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.util.text import format_count
 
 from .btrees import (
-    COLLECTION_CLASS,
     DATA_WRAPPER_CLASSES,
     Size,
     Tree,
     extract_contents,
     is_child_or_next_leaf,
+    is_collection,
     is_tree,
 )
 from .render import ValueRenderer
@@ -81,7 +81,7 @@ class Snapshot:
         elements = extract_contents(record).elements()
         if elements is None:
             return format_value(record.state)
-        if record.class_name == COLLECTION_CLASS:
+        if is_collection(record):
             counts = get_attribute(record.state, "_counts")
             found_counts = [self.find(each.oid) for each in references_in(counts)]
             numbers = [each.record.state for each in found_counts if each and isinstance(each.record.state, int)]

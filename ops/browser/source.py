@@ -21,7 +21,7 @@ from raftstorage.client.backup.storage import SCHEME
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost, ReachabilityGraph
 from raftstorage.client.objects.database import MEMORY_LOCATION, open_storage
-from raftstorage.client.objects.index_state import is_index
+from raftstorage.client.objects.record_kinds import is_index_record
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.inspection.log import MAX_TID, TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
@@ -175,7 +175,7 @@ class Source:
         found = next(iter(self.storage.iterator(tid, tid)), None) if tid != Z64 else None
         if found is None:
             raise NotFound(f"there is no transaction {tid.hex()}; a pack may have removed it")
-        records = (each for each in found if not is_index(each.data))
+        records = (each for each in found if not is_index_record(each.data))
         return found, list(islice(records, first, first + count))
 
 

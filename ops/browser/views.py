@@ -18,7 +18,7 @@ from raftstorage.ops.inspection.log import decode_text as decoded
 from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.tids import Z64, parse_oid, parse_point_in_time, parse_tid, previous_tid
 
-from .btrees import COLLECTION_CLASS, MAX_COUNTED_LEAVES, Size, children_of, extract_contents
+from .btrees import MAX_COUNTED_LEAVES, Size, children_of, extract_contents, is_collection
 from .diff import NOTHING, Change, diff_records, diff_text
 from .listing import Listing, build_table, paginate_elements, paginate_tree
 from .render import RenderedValue, ValueRenderer, format_timestamp
@@ -193,7 +193,7 @@ class ObjectPages:
         if found is None:
             self._source.revisions(location.oid, 0, 1)  # raises NotFound if the object never existed
             return render_template("gone.html", **header_context(location, None, "object")), 404
-        if found.record.class_name == COLLECTION_CLASS and not location.element_path:
+        if is_collection(found.record) and not location.element_path:
             return self._collections.members(view, found, location)
         value, listing = self._resolve_value(view, found, location)
         rows, columns = build_table(view, location, listing) if listing else ([], [])
@@ -420,7 +420,7 @@ def _component_oids(view: Snapshot, found: Revision) -> list[bytes]:
     These are the object itself, all nodes of a BTree, or the nodes of a collection's member trees. The result is
     empty if there are too many.
     """
-    if found.record.class_name == COLLECTION_CLASS:
+    if is_collection(found.record):
         trees = references_in(get_attribute(found.record.state, "_members"))
         return [
             oid for tree in trees if (members := view.find(tree.oid)) for oid in _component_oids(view, members)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 from persistent.TimeStamp import TimeStamp
+from raftstorage.proto.records import record_class
 from transaction.interfaces import TransactionError, TransientError
-
-#: Matches the start of a record, and captures the module and name of its class.
-_CLASS_PREFIX = re.compile(rb"(?:\x80[\1-\5])?\(?c([\w.]+)\n([\w.]+)\n")
 
 
 def _format_oid(oid: bytes) -> str:
@@ -47,8 +44,8 @@ class ConflictError(POSError, TransientError):  # type: ignore[misc]
         self.message = message or self.text
         self.oid = oid if object is None else object._p_oid
         self.class_name = None if object is None else f"{type(object).__module__}.{type(object).__name__}"
-        if data is not None and (named := _CLASS_PREFIX.match(data)):
-            self.class_name = b".".join(named.groups()).decode()
+        if data is not None and (named := record_class(data)):
+            self.class_name = named.dotted_name
         self.serials = serials
 
     def __str__(self) -> str:

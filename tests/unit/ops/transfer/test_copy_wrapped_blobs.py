@@ -94,8 +94,7 @@ def test_possible_blobs_are_noted_and_later_found_by_verify(tmp_path: Path, db_a
     path, blobs = make(tmp_path / "Data.fs")
     outcome = run_import(path, db_address)
     (note,) = outcome.notes
-    records = sum(len(each[5]) for each in content_of(path))
-    assert note.startswith(f"no blobs were copied, but {records} compressed or encrypted records could not")
+    assert note.startswith(f"no blobs were copied, but {BLOBS} compressed or encrypted records could not")
     with pytest.raises(CommandError, match=r"the blob of object .* is missing in the database"):
         run_import(path, db_address, blob_dir=blobs, verify=True)
 
