@@ -2,30 +2,27 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime
 from decimal import Decimal
-from itertools import islice
 from typing import Any
 
 from raftstorage.proto.util.text import format_count
 
 from ..collection import Collection
 from ..errors import InvalidFile
+from .csv_rows import MAX_HEADER_ROW, find_header, split_rows
+from .dump import Dump, prepare_dump
 from .notation import Notation, find_day_orders, find_decimal_separators, is_ambiguous_number
-from .records import Loader, References, to_records
+from .records import Loader, References
 from .schema import attribute_types, split_optional
 from .spreadsheet import escape, unescape
 from .text import File, needs_byte_order_mark, read_text, write_text
 from .values import Formatted
 
 DELIMITERS = ",;\t|"
-#: The header must be among this many lines at the start of the file.
-MAX_HEADER_LINE = 50
 #: Excel's optional first line, which names the delimiter.
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(?=[\r\n])', re.IGNORECASE)
 _NEEDS_QUOTES = re.compile(f'[{DELIMITERS}"\r\n]')
@@ -66,11 +63,20 @@ def dump_csv(
     """
     _require_valid_options(delimiter, decimal)
     decimal = decimal or ("," if delimiter == ";" and escape_text else ".")
-    names = dict.fromkeys(attributes or ())
-    rows = []
+    with prepare_dump(members, attributes, references) as dump, write_text(file) as output:
+        if dump.names:
+            output.write("\ufeff" if escape_text and needs_byte_order_mark(file) else "")
+            output.write(_format_row(map(escape, dump.names) if escape_text else dump.names, delimiter))
+            for cells in _format_records(dump, decimal, escape_text=escape_text):
+                output.write(_format_row(cells, delimiter))  # `writelines` would spool everything in memory
+    return dump.size
+
+
+def _format_records(dump: Dump, decimal: str, *, escape_text: bool) -> Iterator[list[str]]:
+    """Yield the cells of each row."""
     has_fraction: set[str] = set()  # the columns whose decimal separator an earlier cell shows
-    for member, record in to_records(members, attributes, references):
-        types, row = attribute_types(member.__class__), {}
+    for cls, record in dump.records:
+        types, row = attribute_types(cls), {}
         for name, value in record.items():
             is_text = isinstance(value, str) and not isinstance(value, Formatted)
             cell = _format_cell(value)
@@ -84,14 +90,7 @@ def dump_csv(
                     if find_decimal_separators([cell]):
                         has_fraction.add(name)
             row[name] = cell
-        names.update(dict.fromkeys(row))
-        rows.append(row)
-    with write_text(file) as output:
-        if names:
-            output.write("\ufeff" if escape_text and needs_byte_order_mark(file) else "")
-            output.write(_format_row(map(escape, names) if escape_text else names, delimiter))
-            output.writelines(_format_row((row.get(name, "") for name in names), delimiter) for row in rows)
-    return len(rows)
+        yield [row.get(name, "") for name in dump.names]
 
 
 def _format_row(cells: Iterable[str], delimiter: str) -> str:
@@ -115,6 +114,7 @@ def load_csv(
     collection: Collection[Any],
     file: File,
     *,
+    update: bool = False,
     references: References | None = None,
     types: Mapping[str, Any] | None = None,
     columns: Mapping[str, str | None] | None = None,
@@ -132,6 +132,7 @@ def load_csv(
     Args:
         collection: The collection to add to. The annotations of its members' class give the attributes' types.
         file: A path, or an open file.
+        update: Whether a row with the key of a member sets that member's attributes, instead of being refused.
         references: For each attribute that refers to other members, the collection in which to look up the keys.
         types: The types of attributes that have no annotation, as in `{"total": Decimal | None}`.
         columns: The attribute for each name in the file that differs from it, or None to skip the name.
@@ -143,27 +144,28 @@ def load_csv(
         escape_text: Whether to remove the apostrophes that `dump_csv` adds, and the spaces around other text.
 
     Returns:
-        The number of members that were added.
+        The number of members that were added or updated.
 
     Raises:
-        InvalidFile: A value is invalid or ambiguous, or violates a constraint. No member was added.
+        InvalidFile: A value is invalid or ambiguous, or violates a constraint. Nothing was changed.
         ConnectionStateError: The collection is not in a database yet.
+        TypeError: `update` is true, but the collection has no key.
     """
     _require_valid_options(delimiter, decimal)
-    loader = Loader(collection, types, references, columns)
+    loader = Loader(collection, types, references, columns, update=update)
     text = read_text(file, encoding)
     if not text.strip():
         return 0
     if named := _DELIMITER_LINE.match(text):
         delimiter, text = delimiter or named[1], text[named.end() :]
-    # The csv module's limit is process-wide. It is only ever raised, because other threads may be reading too.
-    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
-    lines = io.StringIO(text, newline="").readlines()
-    delimiter, header_line = _find_header(lines, delimiter or DELIMITERS, loader)
-    # Each of several concatenated files may start with a byte order mark. Their headers become empty rows.
-    marked_header = "\ufeff" + lines[header_line].rstrip("\r\n")
-    lines = ["\n" if line.rstrip("\r\n") == marked_header else line for line in lines]
-    (header_number, header), *rows = _split_rows(lines, header_line, delimiter, is_padded=escape_text)
+    located = find_header(text, delimiter or DELIMITERS, loader.is_known)
+    if located is None:
+        raise InvalidFile(
+            f"row 1: the file has no header. None of its first {MAX_HEADER_ROW} rows names one of the attributes "
+            f"{', '.join(loader.types) or 'in types='}. Add a header, or pass columns= or delimiter="
+        )
+    delimiter, rows = located.delimiter, split_rows(text, located, is_padded=escape_text)
+    header_number, header = next(rows)
     where = f"row {header_number}"
     names = _match_header(header, loader, where)
     records = []
@@ -189,49 +191,6 @@ def _require_valid_options(delimiter: str | None, decimal: str | None) -> None:
         raise ValueError(f"delimiter must be one character other than a quote or a line break, not {delimiter!r}")
     if decimal not in (None, ".", ","):
         raise ValueError(f'decimal must be "." or ",", not {decimal!r}')
-
-
-def _find_header(lines: list[str], delimiters: str, loader: Loader) -> tuple[str, int]:
-    """Return the delimiter and the index of the header line.
-
-    The header is the first line that consists of several attribute names, or else the first line that has the
-    most names. The search stops at a line that has only names, because later values may contain names too.
-    """
-    best, found = 0, ("", 0)
-    is_quoted = False  # whether the line starts inside a quoted cell that follows a possible header
-    for index, line in enumerate(islice(lines, MAX_HEADER_LINE)):
-        for delimiter in "" if is_quoted else delimiters:
-            reader = csv.reader([line], delimiter=delimiter, skipinitialspace=delimiter != " ")
-            cells = set(map(str.strip, next(reader))) - {""}
-            known = sum(map(loader.is_known, cells))
-            if known == len(cells) > 1:
-                return delimiter, index
-            if known > best:
-                best, found = known, (delimiter, index)
-        if best and line.count('"') % 2:
-            is_quoted = not is_quoted
-    if not best:
-        raise InvalidFile(
-            f"row 1: the file has no header. None of its first {MAX_HEADER_LINE} rows names one of the attributes "
-            f"{', '.join(loader.types) or 'in types='}. Add a header, or pass columns= or delimiter="
-        )
-    return found
-
-
-def _split_rows(lines: list[str], start: int, delimiter: str, *, is_padded: bool) -> list[tuple[int, list[str]]]:
-    """Return the number and the cells of each row from the line `start`, numbered as a spreadsheet does."""
-    rows: list[tuple[int, list[str]]] = []
-    try:
-        reader = csv.reader(
-            lines[start:], delimiter=delimiter, skipinitialspace=is_padded and delimiter != " ", strict=True
-        )
-        rows.extend(enumerate(reader, start + 1))
-    except csv.Error as error:
-        raise InvalidFile(
-            f"row {start + len(rows) + 1}: a quoted cell does not end properly ({error}). Put the whole cell in "
-            "double quotes, and double each quote inside it"
-        ) from None
-    return rows
 
 
 def _match_header(header: list[str], loader: Loader, where: str) -> dict[int, str]:

@@ -9,8 +9,9 @@ from typing import Any
 
 from ..collection import Collection
 from ..errors import InvalidFile
+from .dump import prepare_dump
 from .notation import JSON_NOTATION
-from .records import Loader, References, to_records
+from .records import Loader, References
 from .text import File, read_text, write_text
 from .values import Parser, parse_json
 
@@ -40,19 +41,18 @@ def dump_jsonl(
     Raises:
         TypeError: An attribute holds a value that cannot be written.
     """
-    count = 0
-    with write_text(file) as output:
-        for _, record in to_records(members, attributes, references):
+    with prepare_dump(members, attributes, references) as dump, write_text(file) as output:
+        for _, record in dump.records:
             line = json.dumps(record, ensure_ascii=False)
             output.write(_ESCAPED.sub(lambda match: f"\\u{ord(match[0]):04x}", line) + "\n")
-            count += 1
-    return count
+    return dump.size
 
 
 def load_jsonl(
     collection: Collection[Any],
     file: File,
     *,
+    update: bool = False,
     references: References | None = None,
     types: Mapping[str, Any] | None = None,
     columns: Mapping[str, str | None] | None = None,
@@ -63,19 +63,21 @@ def load_jsonl(
     Args:
         collection: The collection to add to. The annotations of its members' class give the attributes' types.
         file: A path, or an open file.
+        update: Whether a line with the key of a member sets that member's attributes, instead of being refused.
         references: For each attribute that refers to other members, the collection in which to look up the keys.
         types: The types of attributes that have no annotation, as in `{"total": Decimal | None}`.
         columns: The attribute for each name in the file that differs from it, or None to skip the name.
         encoding: The encoding of a file that is not in UTF-8 and has no byte order mark.
 
     Returns:
-        The number of members that were added.
+        The number of members that were added or updated.
 
     Raises:
-        InvalidFile: A value is invalid or ambiguous, or violates a constraint. No member was added.
+        InvalidFile: A value is invalid or ambiguous, or violates a constraint. Nothing was changed.
         ConnectionStateError: The collection is not in a database yet.
+        TypeError: `update` is true, but the collection has no key.
     """
-    loader = Loader(collection, types, references, columns)
+    loader = Loader(collection, types, references, columns, update=update)
     parsers: dict[str, Parser] = {}
     return loader.load(_read_records(read_text(file, encoding), loader, parsers), parsers)
 

@@ -1,72 +1,47 @@
-"""Converts members to records and records to members, independently of the file format."""
+"""Converts records to members, independently of the file format."""
 
 from __future__ import annotations
 
 import re
 import reprlib
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import is_dataclass
 from decimal import Decimal
 from difflib import get_close_matches
 from functools import partial
-from typing import Any
-
-from raftstorage.client.objects.error_context import format_object
+from typing import Any, NamedTuple
 
 from ...zodb import Broken, POSException
 from ..collection import Collection
 from ..errors import InvalidFile
+from .instances import create_instance, update_attribute
 from .notation import JSON_NOTATION, Notation
-from .schema import UNKNOWN, attribute_types, create_instance, required_attributes, split_optional
-from .values import Parser, make_parser, stored_attributes, to_json
+from .schema import UNKNOWN, attribute_types, required_attributes, split_optional
+from .values import Parser, empty_value, make_parser, stored_attributes
 
 References = Mapping[str, Collection[Any]]
+#: The location of a row or line for messages, and its unparsed values by attribute.
+LocatedRecord = tuple[str, Mapping[str, Any]]
 
-_SHORT = reprlib.Repr()
-_SHORT.maxstring = _SHORT.maxother = 60
-
-
-def to_records(
-    members: Iterable[Any], attributes: Sequence[str] | None, references: References | None
-) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield each member with the JSON values of its attributes."""
-    if isinstance(attributes, str):
-        raise TypeError(f"attributes requires a list, not a string: use attributes=[{attributes!r}]")
-    if isinstance(members, dict):
-        raise TypeError(
-            "cannot write a dictionary as several rows: pass a list with one dictionary per row, such as "
-            '[{"status": status, "count": count} for status, count in counts.items()]'
-        )
-    for member in members:
-        if not isinstance(member, dict) and not hasattr(member, "__dict__") and not is_dataclass(member):
-            raise TypeError(
-                f"cannot write {_SHORT.repr(member)} as a row: it has no attributes. Pass objects, such as the "
-                "results of a query, or dictionaries"
-            )
-        values = member if isinstance(member, dict) else stored_attributes(member)
-        if attributes is not None:
-            values = {name: values[name] if name in values else getattr(member, name) for name in attributes}
-        record = {}
-        for name, value in values.items():
-            try:
-                record[name] = to_json(value, (references or {}).get(name))
-            except TypeError as error:
-                named = format_object(type(member), getattr(member, "_p_oid", None))
-                raise TypeError(
-                    f"cannot write .{name} of {named}: {error}. To leave the attribute out, list the others in "
-                    "attributes="
-                ) from None
-        yield member, record
+SHORT = reprlib.Repr()
+SHORT.maxstring = SHORT.maxother = 60
 
 
 class _NotLoadedYet(Exception):
     """A value refers to a member of the collection that is being loaded, which a later record may add."""
 
 
+class _Assignment(NamedTuple):
+    """Unparsed values that have yet to be set on a member."""
+
+    where: str
+    member: Any
+    values: Mapping[str, Any]
+
+
 class Loader:
-    """Adds the records of one file to a collection.
+    """Adds the records of one file to a collection. With `update`, a record changes the member that has its key.
 
     Attributes:
         types: The type of each known attribute.
@@ -78,7 +53,12 @@ class Loader:
         types: Mapping[str, Any] | None,
         references: References | None,
         columns: Mapping[str, str | None] | None,
+        *,
+        update: bool,
     ) -> None:
+        if update and not collection.key_attributes:
+            raise TypeError(f"cannot update the members of {collection!r}: it has no key. Declare one first")
+        self._updates = update
         self._collection = collection
         self._cls = _member_class(collection)
         self._references = references or {}
@@ -110,7 +90,7 @@ class Loader:
         """Return the attribute for a column, in any case and spacing, or None if the caller skips the column."""
         if not self.is_known(heading):
             near = get_close_matches(heading.lower()[:100], self.types, 1)
-            shown = _SHORT.repr(heading)
+            shown = SHORT.repr(heading)
             raise InvalidFile(
                 f"{where}: {self._cls.__name__} declares no attribute {shown}. Pass "
                 f"columns={{{shown}: {near[0] if near else 'attribute'!r}}} to rename the column, "
@@ -137,55 +117,91 @@ class Loader:
         except TypeError as error:
             raise InvalidFile(f"{where}: cannot load {name!r}: {error}") from None
 
-    def load(self, records: Iterable[tuple[str, Mapping[str, Any]]], parsers: Mapping[str, Parser]) -> int:
-        """Add a member for each pair of a location and a record, and return their number. A failure adds none."""
+    def load(self, records: Iterable[LocatedRecord], parsers: Mapping[str, Parser]) -> int:
+        """Add or update a member for each record, and return their number. A failure changes nothing."""
         connection = self._collection._p_jar
         savepoint = connection.transaction_manager.savepoint(optimistic=True)
         try:
-            automatic = self._collection.automatic_key_attribute
+            new, loaded = self._update_existing(records, parsers) if self._updates else (records, [])
             # Records without a key come last, so that an automatic key cannot take the key of a later record.
-            ordered = (
-                sorted(records, key=lambda each: each[1].get(automatic) in (None, "")) if automatic else records
-            )
-            added = [(where, record, *self._add(where, record, parsers)) for where, record in ordered]
+            if automatic := self._collection.automatic_key_attribute:
+                new = sorted(new, key=lambda each: each[1].get(automatic) in (None, ""))
+            loaded += [self._add(where, record, parsers) for where, record in new]
             self._is_first_pass = False
-            # All lookups come first, because each lookup by key examines the members that have been changed.
-            resolved = [
-                (where, member, name, self._parse(where, name, record[name], parsers))
-                for where, record, member, postponed in added
-                for name in postponed
-            ]
-            for where, member, name, value in resolved:
-                with _located(where):
-                    setattr(member, name, value)
-            with _located("the references between rows"):
+            self._assign([each for each in loaded if each.values], parsers)
+            with _located("the rows conflict with each other or with other members"):
                 connection.flush()
         except BaseException:
             savepoint.rollback()
             raise
-        return len(added)
+        return len(loaded)
 
-    def _add(self, where: str, record: Mapping[str, Any], parsers: Mapping[str, Parser]) -> tuple[Any, list[str]]:
-        """Add one member, and return it with the attributes that refer to members that are still missing."""
-        values: dict[str, Any] = {}
-        postponed = []
+    def _update_existing(
+        self, records: Iterable[LocatedRecord], parsers: Mapping[str, Parser]
+    ) -> tuple[list[LocatedRecord], list[_Assignment]]:
+        """Update the members whose keys occur. Returns the other records, and the result of `_assign`."""
+        new = []
+        existing: dict[bytes, _Assignment] = {}
+        for where, record in records:
+            member = self._find_member(where, record, parsers)
+            if member is None:
+                new.append((where, record))
+            elif member._p_oid in existing:
+                raise InvalidFile(f"{where}: it has the same key as {existing[member._p_oid].where}. Remove one")
+            else:
+                existing[member._p_oid] = _Assignment(where, member, record)
+        return new, self._assign(list(existing.values()), parsers)
+
+    def _find_member(self, where: str, record: Mapping[str, Any], parsers: Mapping[str, Parser]) -> Any:
+        names = self._collection.key_attributes
+        if missing := [name for name in names if name not in record]:
+            raise InvalidFile(f"{where}: it does not have the key {missing[0]!r}, which update=True requires")
+        values, postponed = self._parse_record(where, {name: record[name] for name in names}, parsers)
+        key = tuple(values.values())
+        if postponed or any(part is None for part in key):
+            return None
+        with _located(where):
+            return self._collection.get(key if len(key) > 1 else key[0])
+
+    def _assign(self, assignments: list[_Assignment], parsers: Mapping[str, Parser]) -> list[_Assignment]:
+        """Set the values on their members. Returns each assignment with only its postponed values."""
+        # All lookups come first, because a lookup may check a unique value that two rows are about to swap.
+        parsed = [self._parse_record(where, values, parsers) for where, _, values in assignments]
+        remaining = []
+        for (where, member, _), (values, postponed) in zip(assignments, parsed, strict=True):
+            with _located(where):
+                for name, value in values.items():
+                    update_attribute(member, name, value)
+            remaining.append(_Assignment(where, member, postponed))
+        return remaining
+
+    def _add(self, where: str, record: Mapping[str, Any], parsers: Mapping[str, Parser]) -> _Assignment:
+        """Add one member, and return it with the values that had to be postponed."""
+        values, postponed = self._parse_record(where, record, parsers)
+        values |= {name: empty_value(self.types[name]) for name in postponed}
         automatic = self._collection.automatic_key_attribute
         if automatic is not None and automatic in required_attributes(self._cls):
-            values[automatic] = None
+            values.setdefault(automatic, None)
+        with _located(where):
+            return _Assignment(where, self._collection.add(create_instance(self._cls, values)), postponed)
+
+    def _parse_record(
+        self, where: str, record: Mapping[str, Any], parsers: Mapping[str, Parser]
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the parsed values, and the unparsed values that refer to members that are still missing."""
+        values, postponed = {}, {}
         for name, value in record.items():
             try:
                 values[name] = self._parse(where, name, value, parsers)
             except _NotLoadedYet:
-                values[name] = None
-                postponed.append(name)
-        with _located(where):
-            return self._collection.add(create_instance(self._cls, values)), postponed
+                postponed[name] = value
+        return values, postponed
 
     def _parse(self, where: str, name: str, value: Any, parsers: Mapping[str, Parser]) -> Any:
         try:
             return parsers[name](value)
         except (ValueError, TypeError, ArithmeticError, RecursionError) as error:
-            shown = "" if value is None else f" {_SHORT.repr(str(value) if isinstance(value, Decimal) else value)}"
+            shown = "" if value is None else f" {SHORT.repr(str(value) if isinstance(value, Decimal) else value)}"
             raise InvalidFile(f"{where}: cannot read {name}{shown}: {error}") from error
 
     def _key_type(self, target: Collection[Any]) -> Any:
@@ -216,7 +232,7 @@ class Loader:
             return member
         if target is self._collection and self._is_first_pass:
             raise _NotLoadedYet
-        raise ValueError(f"{target!r} has no member with the key {_SHORT.repr(key)}")
+        raise ValueError(f"{target!r} has no member with the key {SHORT.repr(key)}")
 
 
 @contextmanager

@@ -1,11 +1,9 @@
-"""Finds the attributes and types of a class, and creates its instances from attribute values."""
+"""Finds the attributes and types of a class."""
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import sys
-from collections.abc import Mapping
 from functools import lru_cache
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, ClassVar, Union, get_args, get_origin, get_type_hints
@@ -25,7 +23,7 @@ def attribute_types(cls: Any) -> dict[str, Any]:
             hint = _evaluate(annotation, owner)
             if hint is not ClassVar and _origin(hint) is not ClassVar and not name.startswith(("_p_", "_v_")):
                 found[name] = hint
-    for name, parameter in _parameters(cls).items():
+    for name, parameter in constructor_parameters(cls).items():
         if name not in found:
             owner = next(each for each in cls.__mro__ if "__init__" in vars(each))
             is_annotated = parameter.annotation is not parameter.empty
@@ -46,7 +44,7 @@ def _evaluate(annotation: Any, owner: type) -> Any:
 
 
 @lru_cache(100)
-def _parameters(cls: Any) -> dict[str, inspect.Parameter]:
+def constructor_parameters(cls: Any) -> dict[str, inspect.Parameter]:
     if not inspect.isfunction(cls.__init__):
         return {}
     _, *parameters = inspect.signature(cls.__init__).parameters.values()
@@ -55,7 +53,9 @@ def _parameters(cls: Any) -> dict[str, inspect.Parameter]:
 
 def required_attributes(cls: Any) -> list[str]:
     """Return the constructor's parameters that have no default."""
-    return [name for name, parameter in _parameters(cls).items() if parameter.default is parameter.empty]
+    return [
+        name for name, parameter in constructor_parameters(cls).items() if parameter.default is parameter.empty
+    ]
 
 
 def split_optional(hint: Any) -> tuple[Any, bool]:
@@ -66,26 +66,3 @@ def split_optional(hint: Any) -> tuple[Any, bool]:
         return hint, hint in (Any, object, NoneType)
     others = [each for each in get_args(hint) if each is not NoneType]
     return split_optional(others[0])[0] if len(others) == 1 else hint, NoneType in get_args(hint)
-
-
-def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
-    """Create an object with these attributes.
-
-    The constructor runs if the values include all of its required arguments, so that it can validate them and set
-    defaults. The values are stored attributes, so they replace anything else that it derives from its arguments.
-    """
-    missing = [name for name in required_attributes(cls) if name not in values]
-    if missing and (dataclasses.is_dataclass(cls) or values.keys() <= _parameters(cls).keys()):
-        raise ValueError(f"{cls.__name__} requires {', '.join(map(repr, missing))}")
-    made = (
-        cls.__new__(cls) if missing else cls(**{name: values[name] for name in _parameters(cls) if name in values})
-    )
-    for name, value in values.items():
-        held = getattr(made, name, UNKNOWN)
-        # The constructor may have wrapped the value, as in `PersistentList(tags)`.
-        is_kept = held is value or (held == value and name in _parameters(cls))
-        if hasattr(made, "__dict__") and not (is_kept and name in vars(made)):
-            vars(made)[name] = value
-        elif not is_kept:
-            object.__setattr__(made, name, value)
-    return made

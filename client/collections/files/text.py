@@ -23,7 +23,7 @@ _BYTE_ORDER_MARKS = (
 )  # fmt: skip
 _WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 #: Output is collected in memory up to this size, and in a temporary file beyond it.
-MAX_SPOOLED_BYTES = 16 << 20
+MAX_SPOOLED_BYTES = 1 << 20
 _COPY_CHARACTERS = 1 << 16
 
 

@@ -13,6 +13,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, EnumType, Flag
 from functools import partial
+from numbers import Integral
 from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
@@ -24,6 +25,7 @@ from raftstorage.proto.util.text import format_count
 
 from ...zodb import POSException
 from ..collection import Collection
+from .instances import create_instance
 from .notation import (
     JSON_NOTATION,
     MAX_VALUE_CHARACTERS,
@@ -34,7 +36,7 @@ from .notation import (
     parse_number,
     parse_time,
 )
-from .schema import UNKNOWN, attribute_types, create_instance, split_optional
+from .schema import UNKNOWN, attribute_types, split_optional
 
 #: Converts a JSON value or the text of a cell. Raises ValueError with a reason that starts with "it".
 Parser = Callable[[Any], Any]
@@ -81,10 +83,12 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
     convert = partial(to_json, target=target, depth=depth - 1)
     if isinstance(value, Enum):
         return convert(value.value)
-    if value is None or isinstance(value, str | int):
+    if value is None or type(value) in (str, int, bool):
         return value
+    if isinstance(value, str):
+        return str.__str__(value)
     if isinstance(value, float):
-        return value if math.isfinite(value) else str(value)
+        return float(value) if math.isfinite(value) else str(value)
     if isinstance(value, Decimal):
         return Formatted(value) if value.is_finite() else str(value)
     if isinstance(value, UUID):
@@ -93,6 +97,8 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
         return Formatted(value.isoformat())
     if isinstance(value, timedelta):
         return format_duration(value)
+    if isinstance(value, Integral):
+        return int(value)
     if isinstance(value, bytes | bytearray):
         return base64.b64encode(value).decode()
     if isinstance(value, list | tuple | PersistentList):
@@ -142,6 +148,13 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) < len(pairs):
         raise ValueError("it has an object with the same name twice")
     return found
+
+
+def empty_value(hint: Any) -> Any:
+    """Return an empty list, set or mapping of this type, or None for any other type."""
+    cls = split_optional(hint)[0]
+    factory: Any = (_SEQUENCES | _MAPPINGS).get(get_origin(cls) or cls)
+    return None if factory in (None, tuple) else factory()  # Tuples may have to be unique.
 
 
 def make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], depth: int = MAX_DEPTH) -> Parser:

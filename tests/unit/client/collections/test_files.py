@@ -27,6 +27,7 @@ from raftstorage.client.collections import (
     load_jsonl,
     nocase,
 )
+from raftstorage.client.collections.files.csv_rows import Header, split_rows
 from raftstorage.client.collections.files.spreadsheet import escape, unescape
 
 from tests.unit.client.collections.invoices import Customer, Invoice, Status, Thing
@@ -134,6 +135,12 @@ def test_escaping_is_reversible(text):
     assert unescape(escape(text)) == text
 
 
+@given(st.lists(st.lists(st.text('a," \t\r\n^'), min_size=1), min_size=1), st.sampled_from(", \t^"))
+def test_rows_are_split_as_the_csv_module_wrote_them(rows, delimiter):
+    csv.writer(file := io.StringIO(newline=""), delimiter=delimiter).writerows(rows)
+    assert list(split_rows(file.getvalue(), Header(0, 0, 0, delimiter), is_padded=False)) == list(enumerate(rows))
+
+
 CLEAN = "number,issued,total,status,note\n1,2026-02-01,1234.50,paid,Müller\n2,2026-02-13,-7,open,\n"
 
 
@@ -146,6 +153,10 @@ CLEAN = "number,issued,total,status,note\n1,2026-02-01,1234.50,paid,Müller\n2,2
         (CLEAN.encode("cp1252"), {"encoding": "cp1252"}),
         (CLEAN.replace("\n", "\r"), {}),
         (CLEAN.replace(",", " | "), {}),
+        (CLEAN.replace("paid", ' "paid"\t').replace("Müller", '"Müller" ').replace("total", '"total" '), {}),
+        (CLEAN.replace("number", '"Invoice\r\nnumber"'), {"columns": {"Invoice number": "number"}}),
+        (CLEAN.replace(",", ";").replace("number;issued", '"num\nber";"is\nsued"'), {}),
+        ('"Sorted by\nnumber,total\n"\n' + CLEAN, {}),
         ("sep=;\n" + CLEAN.replace(",", ";"), {}),
         ('Invoices, "2026\n\n' + CLEAN.replace("\n", ",\n,,,,,\n"), {}),
         (CLEAN.replace("number,issued", " NUMBER,Invoice date"), {"columns": {"invoice date": "issued"}}),
@@ -207,6 +218,8 @@ def test_an_ambiguous_number_follows_the_option_or_the_other_values(invoices, te
         (load_csv, b"total,note\n1,a\n1", r"row 3: it has 1 cell,"),
         (load_csv, b"total,\n1,a", r"row 2: column 2 has a value, but no heading"),
         (load_csv, b'note\n"a\nb"\n"c\nd', r"row 3: a quoted cell does not end"),
+        (load_csv, b'note\n"a" b', r"row 2: a quoted cell does not end"),
+        (load_csv, b'note,"total\na,1', r"row 1: a quoted cell does not end"),
         (load_csv, b"status\nopen\nlost", r"row 3: .*not one of 'open', 'paid'"),
         (load_csv, b"number,status\n7,", r"row 2: cannot read status: it is empty"),
         (load_csv, b"number\n7\n\n7", r"row 4: .*already has a member with number 7"),

@@ -1,0 +1,129 @@
+"""Creates and updates objects with the values from a file."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+from collections.abc import Mapping, MutableMapping, MutableSequence, MutableSet
+from itertools import chain, repeat
+from typing import Any
+
+from persistent import Persistent
+
+from ...storage.guards import is_btree_node
+from ..attributes import is_slot
+from .schema import constructor_parameters, required_attributes
+
+_MISSING = object()
+
+
+def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
+    """Create an object with these values.
+
+    The constructor runs if the values include all of its required arguments, so that it can validate them and set
+    defaults. A dump contains stored values, so they replace the attributes of the same name that the constructor
+    derives from them. An argument that the constructor does not store under its own name is not stored.
+    """
+    parameters = constructor_parameters(cls)
+    missing = [name for name in required_attributes(cls) if name not in values]
+    if missing and (dataclasses.is_dataclass(cls) or values.keys() <= parameters.keys()):
+        raise ValueError(f"{cls.__name__} requires {', '.join(map(repr, missing))}")
+    arguments = {} if missing else {name: values[name] for name in parameters if name in values}
+    made = cls.__new__(cls) if missing else cls(**arguments)
+    state = getattr(made, "__dict__", {})
+    for name, value in values.items():
+        held = state[name] if name in state else getattr(made, name, _MISSING) if is_slot(cls, name) else _MISSING
+        if name in arguments and (held is _MISSING or held is value or held == value):
+            continue
+        descriptor: Any = getattr(cls, name, None)
+        if name in state or (hasattr(made, "__dict__") and not hasattr(descriptor, "__set__")):
+            state[name] = _conform(value, held)
+            continue
+        try:
+            descriptor.__set__(made, _conform(value, held))  # a property, or a slot of a possibly frozen class
+        except AttributeError as error:
+            raise _read_only_error(cls, name) from error
+    return made
+
+
+def update_attribute(obj: Any, name: str, value: Any) -> None:
+    """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot."""
+    cls = type(obj)
+    held = getattr(obj, name, _MISSING)
+    if held is _MISSING and name in constructor_parameters(cls) and not _is_declared(cls, name):
+        raise ValueError(
+            f"cannot set {name!r} on an existing {cls.__name__}: it is an argument of the constructor, but not an "
+            "attribute. Skip the column, or annotate the attribute in the class. If the value refers to a later "
+            "row, put that row first"
+        )
+    if (conformed := _conform(value, held)) is not held:
+        try:
+            setattr(obj, name, conformed)
+        except AttributeError as error:
+            raise _read_only_error(cls, name) from error
+
+
+def _is_declared(cls: type, name: str) -> bool:
+    """Return whether the class has a descriptor or an annotation for an attribute."""
+    if dataclasses.is_dataclass(cls):  # An `InitVar` has an annotation, but is only an argument.
+        return any(field.name == name for field in dataclasses.fields(cls))
+    return hasattr(cls, name) or any(name in inspect.get_annotations(each) for each in cls.__mro__)
+
+
+def _read_only_error(cls: type, name: str) -> ValueError:
+    return ValueError(
+        f"cannot set {cls.__name__}.{name}: it is read-only. Pass columns={{{name!r}: None}} to skip it"
+    )
+
+
+def _conform(value: Any, held: Any) -> Any:
+    """Return `value` in containers of the types that `held` has, or `held` itself if it has the same contents.
+
+    A `PersistentList` must not become a list, whose changes would not be stored. `held` may be shared with other
+    objects, so it is never changed.
+    """
+    if isinstance(value, Persistent) and (value._p_oid is not None or not isinstance(held, type(value))):
+        return value  # a reference, or a persistent container that an annotation asks for
+    if isinstance(value, Mapping) and isinstance(held, MutableMapping):
+        own = dict(held.items())
+        first = next(iter(own.values()), None)
+        pairs = {
+            key: _conform(each, own[key] if key in own else _empty_like(first)) for key, each in value.items()
+        }
+        if pairs.keys() == own.keys() and all(pairs[key] is own[key] for key in own):
+            return held
+        return _refill(held, pairs)
+    if _has_items(value) and _has_items(held):
+        if isinstance(held, MutableSet | frozenset):
+            return held if set(held) == set(value) else _refill(held, value)
+        templates = chain(held, map(_empty_like, repeat(next(iter(held), None))))
+        items = list(map(_conform, value, templates))
+        return held if list(map(id, items)) == list(map(id, held)) else _refill(held, items)
+    # Equal values can differ, as Decimal("3.5") and Decimal("3.50") do.
+    return held if type(held) is type(value) and held == value and repr(held) == repr(value) else value
+
+
+def _has_items(value: Any) -> bool:
+    return type(value) in (tuple, frozenset) or isinstance(value, MutableSequence | MutableSet)
+
+
+def _empty_like(sibling: Any) -> Any:
+    """Return an empty container of the same type as another item, or None if that item is not a container."""
+    return _refill(sibling, ()) if _has_items(sibling) or isinstance(sibling, MutableMapping) else None
+
+
+def _refill(container: Any, contents: Any) -> Any:
+    """Return a copy of a container with other contents."""
+    if type(container) in (tuple, frozenset):
+        return type(container)(contents)
+    if is_btree_node(container):  # A shallow copy would share its leaves.
+        made = type(container)()
+        made.update(contents)
+        return made
+    if isinstance(container, Persistent):
+        container._p_activate()
+    made = copy.copy(container)
+    made.clear()
+    (made.extend if isinstance(made, MutableSequence) else made.update)(contents)
+    return made
