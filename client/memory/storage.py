@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import zope.interface
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.blob_staging import BlobReader
-from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.storage.snapshot_reader import NO_REVISION, ObjectRevision
+from raftstorage.client.storage.transaction_reader import CommittedTransaction
 from raftstorage.client.storage.undo import (
     Description,
     describe,

@@ -4,97 +4,35 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
-import zope.interface
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client.errors import RequestRefused
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 
 from ..cluster import Call, Cluster
-from ..zodb import DataRecord, TransactionRecord, interfaces
 from ..zodb.pickles import loads
 from .errors import zodb_errors
-from .snapshot_reader import MAX_HISTORY_SIZE, fill_large_records, transaction_pages
+from .snapshot_reader import MAX_HISTORY_SIZE
+from .transaction_reader import CommittedTransaction, TransactionReader, fill_large_records
 
 #: Maximum size of a page of current records. A node needs about 0.1 s to find 3,000 small records, and it must
 #: respond in time even on a busy machine.
 RECORDS_PAGE_BYTES = 1 << 18
 
 
-class _StoredRecord(DataRecord):
-    """A record of a committed transaction. `blob` has the size and CRC32C of its blob, or is None."""
-
-    def __init__(self, tid: bytes, record: pb.StoredRecord) -> None:
-        super().__init__(record.oid, tid, None if record.no_data else record.data, record.data_tid or None)
-        self.blob = record.blob if record.HasField("blob") else None
-
-
-@zope.interface.implementer(interfaces.IStorageTransactionInformation)
-class CommittedTransaction(TransactionRecord):
-    """A committed transaction, whose records can be iterated over repeatedly. The extension bytes are preserved.
-
-    For a large transaction, `rest` fetches the records that did not fit into `message`.
-    """
-
-    def __init__(
-        self,
-        message: pb.CommittedTransaction,
-        rest: Callable[[], Iterator[pb.Transactions]] = lambda: iter(()),
-    ) -> None:
-        super().__init__(
-            message.tid,
-            message.status.decode("latin-1") or " ",
-            message.user,
-            message.description,
-            message.extension,
-        )
-        self.transaction_id = message.transaction_id
-        self._records = message.records
-        self._rest = rest
-
-    def __iter__(self) -> Iterator[Any]:
-        """Yield the records. They are created again for each iteration, because HexStorage modifies them."""
-        for record in self._records:
-            yield _StoredRecord(self.tid, record)
-        for page in self._rest():
-            for more in page.transactions:
-                for record in more.records:
-                    yield _StoredRecord(self.tid, record)
-
-
 class TransactionIterator:
-    """A single-use iterator over the transactions from `start` to `stop`, both inclusive."""
+    """A single-use iterator over transactions."""
 
-    def __init__(self, cluster: Cluster, start: bytes | None, stop: bytes) -> None:
-        self._transactions = self._read(cluster, start or Z64, stop)
+    def __init__(self, transactions: Iterator[CommittedTransaction]) -> None:
+        self._transactions = transactions
 
     def __iter__(self) -> Iterator[CommittedTransaction]:
         return self
 
     def __next__(self) -> CommittedTransaction:
         return next(self._transactions)
-
-    @staticmethod
-    def _read(cluster: Cluster, start: bytes, stop: bytes) -> Iterator[CommittedTransaction]:
-        while start <= stop:
-            for page in transaction_pages(cluster, start, stop, stop):
-                if page.position > 0:
-                    break
-                for transaction in page.transactions:
-                    yield CommittedTransaction(transaction)
-            else:
-                return
-            *whole, large = page.transactions
-            for transaction in whole:
-                yield CommittedTransaction(transaction)
-            tid = large.tid
-            yield CommittedTransaction(
-                large, partial(transaction_pages, cluster, tid, tid, stop, position=page.position)
-            )
-            start = next_tid(tid)
 
 
 class _Page(NamedTuple):
@@ -154,14 +92,17 @@ class HistoryReader:
     def iterator(self, start: bytes | None, stop: bytes | None) -> TransactionIterator:
         """Iterate over the transactions that were committed before this call, oldest first."""
         last = self._last_transaction()
-        return TransactionIterator(self.cluster, start, last if stop is None else min(stop, last))
+        stop = last if stop is None else min(stop, last)
+        # A caller that reads to the end expects the current state, even if a pack precedes the first page.
+        reader = TransactionReader(self.cluster, stop, on_pack="raise", known_pack=last if stop == last else None)
+        return TransactionIterator(reader.transactions(start or Z64, stop))
 
     def changes(self, start: bytes, stop: bytes) -> Iterator[pb.Transactions]:
         """Iterate over the oids that a range of transactions changed, without loading the records' data."""
         with zodb_errors():
             if start > self._last_transaction():
                 stop = min(stop, self.cluster.read_point())
-        return transaction_pages(self.cluster, start, stop, stop, only_oids=True)
+        return TransactionReader(self.cluster, stop, on_pack="continue").pages(start, stop, only_oids=True)
 
     def record_iternext(self, next: bytes | None) -> tuple[bytes, bytes, bytes, bytes | None]:  # noqa: A002
         """Return the next current record, in oid order."""
@@ -214,5 +155,6 @@ class HistoryReader:
             heads = self.cluster.read(call, last).heads.transactions
         if not heads or count < 1:
             return []
-        found = [(each.tid, [record.oid for record in each]) for each in self.iterator(heads[-1].tid, None)]
+        transactions = TransactionReader(self.cluster, last, on_pack="continue").transactions(heads[-1].tid, last)
+        found = [(each.tid, [record.oid for record in each]) for each in transactions]
         return found[-count:]

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from raftstorage.client.cluster.blobs import fetch_size_and_checksum
 from raftstorage.client.errors import RequestRefused
-from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import next_tid
 
 from ..cluster import Call, Cluster
 from .errors import zodb_errors
+from .transaction_reader import TransactionReader
 
-PAGE_BYTES = 4 << 20
 #: Maximum number of oids in a LoadMany request.
 MAX_LOAD_MANY_OIDS = 1000
 MAX_HISTORY_SIZE = 10_000
@@ -31,78 +30,6 @@ class ObjectRevision(NamedTuple):
 
 
 NO_REVISION = ObjectRevision(None, b"")
-
-
-def transaction_pages(
-    cluster: Cluster,
-    start: bytes,
-    stop: bytes,
-    at_least: bytes,
-    position: int = 0,
-    *,
-    only_oids: bool = False,
-    packs_after: int | None = None,
-    with_ids: bool = False,
-    only_local_blobs: bool = False,
-) -> Iterator[pb.Transactions]:
-    """Yield the transactions from `start` to `stop`, both inclusive, in pages.
-
-    A large transaction spans several pages.
-
-    Args:
-        cluster: The cluster to read from.
-        start: The first tid.
-        stop: The last tid.
-        at_least: Read only from replicas that have applied this tid.
-        position: Where to resume within the first transaction.
-        only_oids: Omit everything but the oids from the records. Older nodes ignore this.
-        packs_after: Also return the packs whose number is higher than this.
-        with_ids: See ReadTransactions in storage.proto.
-        only_local_blobs: See ReadTransactions in storage.proto.
-    """
-    while start <= stop:
-        request = pb.ReadTransactions(start=start, stop=stop, max_bytes=PAGE_BYTES, at_least=at_least)
-        request.with_ids, request.only_local_blobs = with_ids, only_local_blobs
-        if packs_after is not None:
-            request.packs_after = packs_after
-        # Split transactions only if all nodes support it: an older node would restart a transaction from its
-        # beginning.
-        request.in_pieces = cluster.limits.level >= PIECES_LEVEL
-        request.position, request.only_oids, request.leaves_large = position, only_oids, True
-        with zodb_errors():
-            page = cluster.read(Call("read_transactions", request), at_least).transactions
-            if not fill_large_records(
-                cluster, ((each, each, of.tid) for of in page.transactions for each in of.records)
-            ):
-                request.leaves_large = False
-                page = cluster.read(Call("read_transactions", request), at_least).transactions
-        yield page
-        if not page.more or not (page.next or page.transactions or page.packs):
-            return
-        read = page.transactions[-1].tid if page.transactions else Z64
-        # Continue after the pack, because another replica may still have transactions that the pack removed.
-        if page.packs:
-            packs_after, read = page.packs[-1].number, max(read, page.packs[-1].after)
-        start, position = page.next or next_tid(read), page.position
-
-
-def fill_large_records(cluster: Cluster, records: Iterable[tuple[Any, Any, bytes]]) -> bool:
-    """Load the data of the large records that a batch response has omitted.
-
-    Each item of `records` is the message with the `large` flag, the message whose `data` to fill, and the serial.
-    Returns False if a concurrent pack has removed a record; the caller must then request all data in one response.
-    """
-    for found, whole, serial in records:
-        if found.large:
-            call = Call("load_serial", pb.LoadSerial(oid=found.oid, serial=serial, at_least=serial))
-            try:
-                whole.data = cluster.read(call, serial).record.data
-            except RequestRefused as refused:
-                if refused.reason not in (pb.NO_SUCH_OBJECT, pb.PACKED):
-                    raise
-                return False
-            found.large = 0
-    return True
 
 
 class SnapshotReader:
@@ -122,7 +49,7 @@ class SnapshotReader:
 
     def load_transaction(self, tid: bytes) -> pb.CommittedTransaction | None:
         found: pb.CommittedTransaction | None = None
-        for page in transaction_pages(self._cluster, tid, tid, self._point):
+        for page in TransactionReader(self._cluster, self._point, on_pack="raise").pages(tid, tid):
             for each in page.transactions:
                 if found is None:
                     found = each

@@ -10,7 +10,7 @@ from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.restore import restore_transactions
 from raftstorage.proto import DATABASES_LEVEL
@@ -92,7 +92,7 @@ def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> 
     A restore to a later time can skip revisions that were replaced by then, but that `source.point` needs.
     """
     archive = source.archive
-    pages = transaction_pages(target, next_tid(Z64), last, last, only_oids=True)
+    pages = TransactionReader(target, last, on_pack="raise").pages(next_tid(Z64), last, only_oids=True)
     transactions = groupby((each for page in pages for each in page.transactions), key=lambda each: each.tid)
     stored = ((tid, {record.oid for each in pieces for record in each.records}) for tid, pieces in transactions)
     saved_tid = stored_tid = Z64
@@ -116,6 +116,6 @@ def _has_same_transaction(source: RestorePoint, target: Cluster, tid: bytes) -> 
         return False
     items = archive.segment(parts[0]).items(tid, tid)
     saved = {hash((item.oid, item.data or b"")) for item in items if isinstance(item, Revision)}
-    pages = transaction_pages(target, tid, tid, tid)
+    pages = TransactionReader(target, tid, on_pack="raise").pages(tid, tid)
     records = (record for page in pages for each in page.transactions for record in each.records)
     return saved == {hash((record.oid, record.data)) for record in records}

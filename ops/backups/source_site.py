@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstorage.client.backup.manifest import Archive, Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.admin import get_clock_and_site_role
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import is_backup
@@ -118,7 +118,9 @@ def check_history(archive: Archive, cluster: Cluster, point: bytes) -> None:
             f"cannot continue the backup in {location}: this secondary site has not received its last "
             f"transaction {last.hex()} from {site.role.site}. Wait, or back up the primary site"
         )
-    page = next(transaction_pages(cluster, last, last, min(point, last), only_oids=True), None)
+    page = next(
+        TransactionReader(cluster, min(point, last), on_pack="continue").pages(last, last, only_oids=True), None
+    )
     if page is not None and any(each.tid == last for each in page.transactions):
         return
     may_be_packed = page is not None and page.packed >= last

@@ -22,7 +22,7 @@ from raftstorage.client.backup.manifest import (
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.backups.source_site import (
     SourceState,
     check_history,
@@ -136,7 +136,9 @@ def rebuild_segment(archive: Archive, cluster: Cluster, lost: SegmentInfo) -> li
 
     Returns an empty list if a pack has removed some of its data from the database.
     """
-    page = next(transaction_pages(cluster, lost.last, lost.last, lost.last, only_oids=True), None)
+    page = next(
+        TransactionReader(cluster, lost.last, on_pack="continue").pages(lost.last, lost.last, only_oids=True), None
+    )
     if page is None or page.packed > max(lost.after, lost.whole_from):
         return []
     run = _Run(archive, cluster, lost.last)
@@ -224,8 +226,8 @@ class _Run:
     def write(self, begin: bytes) -> tuple[SegmentInfo, Progress]:
         """Write the next segment without publishing it, and return it with its statistics."""
         if self._pages is None:
-            pages = transaction_pages(
-                self._cluster, next_tid(begin), self._point, self._point, packs_after=self.packs
+            pages = TransactionReader(self._cluster, self._point, on_pack="continue").pages(
+                next_tid(begin), self._point, packs_after=self.packs
             )
             self._pages = chain.from_iterable(map(split_page, self._read_ahead(pages)))
         transactions = blobs = blob_bytes = blobs_told = 0

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, suppress
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.storage.history import CommittedTransaction
 from raftstorage.client.storage.restore import restore_all
+from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.sites.fencing import (
     NotPrimary,
@@ -21,7 +21,7 @@ from raftstorage.ops.sites.fencing import (
     is_fenced_for,
     require_switchover_source,
 )
-from raftstorage.ops.sites.sources import ClusterSource, Event, Source, TransactionBatch
+from raftstorage.ops.sites.sources import ClusterSource, Source, TransactionBatch
 from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name

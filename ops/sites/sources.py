@@ -11,8 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
-from typing import IO, Any, TypeAlias
+from typing import IO, Any
 
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import Item, PackEvent
@@ -25,19 +24,14 @@ from raftstorage.client.cluster.admin import (
     subscribe,
 )
 from raftstorage.client.cluster.blobs import download
-from raftstorage.client.errors import ClusterError
-from raftstorage.client.storage.history import CommittedTransaction
-from raftstorage.client.storage.snapshot_reader import SnapshotReader, transaction_pages
+from raftstorage.client.storage.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
 from raftstorage.ops.backups.restore import download_blob, group_transactions
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.tids import Z64, next_tid
-
-#: A transaction, a pack event, or a tid. A tid means that the source was packed up to it before the secondary site
-#: caught up, so the replicated state is consistent only from that tid on.
-Event: TypeAlias = "TransactionRecord | pb.PackEvent | bytes"
 
 #: How often a caught-up secondary site reports a successful test restore to its source. A running site proves that
 #: the copy can be opened.
@@ -49,51 +43,6 @@ _DIVERGED = (
     "Replicate into an empty cluster instead, and keep this cluster until you have recovered the data that "
     "exists only here"
 )
-
-
-def read_events(site: Cluster, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
-    """Yield the events after transaction `last` and pack number `packs`, up to transaction `point`.
-
-    The pack events that directly follow `point` are included.
-    """
-    stop = next_tid(point)  # pack events after a transaction are delivered with the next tid
-    whole_from = last
-    while last <= point:
-        for page in transaction_pages(site, next_tid(last), stop, point, packs_after=packs, with_ids=True):
-            if page.packed > max(last, whole_from):
-                whole_from = page.packed
-                yield whole_from
-            whole, events = list(page.transactions), deque(page.packs)
-            large = whole.pop() if page.position > 0 else None
-            for each in [*whole, *([large] if large is not None else [])]:
-                while events and events[0].after < each.tid:
-                    packs = events[0].number
-                    yield events.popleft()
-                last = each.tid
-                if each is not large:
-                    yield CommittedTransaction(each)
-            if large is not None:
-                yield CommittedTransaction(large, partial(_remaining_pages, site, last, point, page))
-                break  # restart paging after the large transaction
-            for event in events:
-                packs = event.number
-                yield event
-        else:
-            return
-
-
-def _remaining_pages(site: Cluster, tid: bytes, point: bytes, first: pb.Transactions) -> Iterator[pb.Transactions]:
-    """Yield the remaining pages of the large transaction that the page `first` ends with.
-
-    Raises ClusterError if a pack interfered. The transaction must then be read again.
-    """
-    for page in transaction_pages(site, tid, tid, point, position=first.position):
-        if first.packed < page.packed >= tid:
-            raise ClusterError(
-                f"the source was packed while transaction {tid.hex()} was being read, and may have lost "
-                "some of its records"
-            )
-        yield page
 
 
 class TransactionBatch:
@@ -223,7 +172,10 @@ class ClusterSource(Source):
                 f"cannot replicate from {address}: this cluster is fenced, and that site has not been promoted yet"
             )
         if last != Z64:
-            page = next(transaction_pages(site, last, last, min(last, point), only_oids=True), None)
+            page = next(
+                TransactionReader(site, min(last, point), on_pack="continue").pages(last, last, only_oids=True),
+                None,
+            )
             is_missing = page is None or all(each.tid != last for each in page.transactions)
             if page is None or (is_missing and page.packed < last):
                 if is_switch and point < last and site.site.role.following:
@@ -287,8 +239,10 @@ class ClusterSource(Source):
         # If the source still has its first pack event, then `events` delivers every pack. Applying the latest pack
         # ahead of those events would make the target skip the garbage of the earlier packs.
         point = self.cluster.read_point()
-        start, stop = next_tid(last), next_tid(point)  # the same range as in `read_events`
-        for page in transaction_pages(self.cluster, start, stop, point, only_oids=True, packs_after=0):
+        start, stop = next_tid(last), next_tid(point)  # the same range as in `TransactionReader.events`
+        for page in TransactionReader(self.cluster, point, on_pack="continue").pages(
+            start, stop, only_oids=True, packs_after=0
+        ):
             if page.packs or page.packs_forgotten:
                 return b"" if page.packs and page.packs[0].number == 1 else packed
         return packed
@@ -307,7 +261,7 @@ class ClusterSource(Source):
         return found
 
     def events(self, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
-        return read_events(self.cluster, last, packs, point)
+        return TransactionReader(self.cluster, point, on_pack="continue").events(last, packs, point)
 
     def blob_of(self, record: Any) -> IO[bytes] | None:
         if record.blob is None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
 from raftstorage.ops.tier.ownership import Ownership
@@ -289,7 +289,9 @@ class Offloader:
         self, connection: Cluster, epoch: Epoch, database: pb.TierDatabase, start: bytes, stop: bytes
     ) -> Iterator[tuple[bytes, list[OffloadedBlob]]]:
         """Yield the tid and the eligible blobs of each transaction, or of each piece of a large transaction."""
-        for page in transaction_pages(connection, next_tid(start), stop, database.last_tid, only_local_blobs=True):
+        for page in TransactionReader(connection, database.last_tid, on_pack="continue").pages(
+            next_tid(start), stop, only_local_blobs=True
+        ):
             for each in page.transactions:
                 yield (
                     each.tid,

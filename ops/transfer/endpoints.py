@@ -25,6 +25,7 @@ from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
 from raftstorage.client.storage.tpc import as_bytes, extension_bytes
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto.tids import Z64
@@ -460,6 +461,11 @@ class ClusterEndpoint(Target):
                 ) from error
             super().__init__(f"the database at {addresses}", storage)
             self._closing = stack.pop_all()
+
+    def transactions(self, start: bytes = Z64, stop: bytes | None = None) -> Iterator[Any]:
+        last = self.last_tid() if stop is None else min(stop, self.last_tid())
+        # A copy that a pack has overtaken reads on to `consistent_tid`.
+        return TransactionReader(self.storage.cluster, last, on_pack="continue").transactions(start, last)
 
     def consistent_tid(self, tid: bytes) -> bytes:
         if self.storage.lastPack() <= tid:

@@ -8,7 +8,7 @@ from unittest import mock
 
 from raftstorage.client.cluster import blobs as remote_blobs
 from raftstorage.client.routing import payload
-from raftstorage.client.storage import history, load, restore, snapshot_reader, tpc, undo
+from raftstorage.client.storage import history, load, restore, snapshot_reader, tpc, transaction_reader, undo
 from raftstorage.node.transactions import parts
 
 LOW = [
@@ -16,7 +16,8 @@ LOW = [
     (restore, {"WINDOW_TRANSACTIONS": 3}),
     (payload, {"MAX_PART_BYTES": 700, "MAX_PART_OBJECTS": 4, "RECORDS_PER_PART": 3, "_BUFFER_BYTES": 400}),
     (parts, {"MAX_IN_MEMORY_BYTES": 2000}),
-    (snapshot_reader, {"PAGE_BYTES": 1500, "MAX_LOAD_MANY_OIDS": 3}),
+    (transaction_reader, {"PAGE_BYTES": 1500}),
+    (snapshot_reader, {"MAX_LOAD_MANY_OIDS": 3}),
     (history, {"RECORDS_PAGE_BYTES": 1500}),
     (load, {"MAX_LOAD_MANY_OIDS": 3}),
     (undo, {"PAGE_SIZE": 3}),

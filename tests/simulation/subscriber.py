@@ -89,7 +89,7 @@ class Subscriber:
         """Read one page, and return whether there are more."""
         size = self._rng.choice((1, 300, 1 << 20))
         number, read = 0, self.tid
-        if self.packs:  # resume as `transaction_pages` does
+        if self.packs:  # resume as `TransactionReader` does
             number, read = self.packs[-1].number, max(read, self.packs[-1].after)
         request = pb.ReadTransactions(start=next_tid(read), at_least=self.tid, max_bytes=size, packs_after=number)
         # The final reads go to the leader, because a removed node does not have all transactions.

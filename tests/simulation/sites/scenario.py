@@ -13,7 +13,7 @@ from unittest import mock
 
 from raftstorage.client.blobs import cache
 from raftstorage.client.routing import payload
-from raftstorage.client.storage import blob_staging, oids, restore, snapshot_reader
+from raftstorage.client.storage import blob_staging, oids, restore, transaction_reader
 from raftstorage.ops.sites import replicator
 
 from tests.simulation.node import PACK_WAIT_SECONDS
@@ -32,7 +32,7 @@ POLL_SECONDS = 0.02
 #: Client sizes and timeouts, with the values that a run may use instead, because its transactions are few and
 #: small.
 SCALED = (
-    (snapshot_reader, "PAGE_BYTES", (200, 1000, 1 << 20)),
+    (transaction_reader, "PAGE_BYTES", (200, 1000, 1 << 20)),
     (payload, "MAX_PART_BYTES", (300, 1 << 18)),
     (restore, "WINDOW_TRANSACTIONS", (3, 64)),
     (blob_staging, "BLOB_CHUNK_BYTES", (40,)),

@@ -17,7 +17,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ChangesLost, ClientDisconnected
 from raftstorage.client import open as open_database
 from raftstorage.client.objects import change_feed
-from raftstorage.client.storage import snapshot_reader
+from raftstorage.client.storage import transaction_reader
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
@@ -74,7 +74,7 @@ def test_each_transaction_is_delivered_once_and_in_order(db: Any, monkeypatch: p
     commit(db, "d")
     assert list(feed) == []
 
-    monkeypatch.setattr(snapshot_reader, "PAGE_BYTES", 2000)  # this transaction spans several pages
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", 2000)  # this transaction spans several pages
     with db.transaction("many") as connection:
         connection.root["many"] = [PersistentMapping() for _ in range(300)]
     found = list(db.changes(a[1], wait=False))

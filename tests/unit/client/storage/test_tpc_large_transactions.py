@@ -12,7 +12,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.routing.payload import LargeBody, Record, SpooledRecords, make_body
-from raftstorage.client.storage import restore, snapshot_reader, tpc
+from raftstorage.client.storage import restore, tpc, transaction_reader
 from raftstorage.node.transactions import parts
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
@@ -33,7 +33,7 @@ def low_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (tpc, restore):
         monkeypatch.setattr(module, "MAX_MEMORY_BYTES", 10_000)
     monkeypatch.setattr(parts, "MAX_IN_MEMORY_BYTES", 300_000)
-    monkeypatch.setattr(snapshot_reader, "PAGE_BYTES", 50_000)
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", 50_000)
 
 
 def counted(value: int) -> bytes:

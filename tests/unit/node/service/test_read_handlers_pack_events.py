@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.service import read_handlers
 from raftstorage.proto import PIECES_LEVEL
@@ -166,7 +166,7 @@ def test_no_transaction_is_delivered_after_a_later_pack(monkeypatch: pytest.Monk
         limits=pb.Welcome(level=PIECES_LEVEL), read=lambda call, at_least: answer(next(answering), call.message)
     )
     monkeypatch.setattr(read_handlers, "PAGE_BYTES", 1)  # limits the pack events per response
-    pages = transaction_pages(cluster, p64(1), p64(30), p64(30), packs_after=0)
+    pages = TransactionReader(cluster, p64(30), on_pack="continue").pages(p64(1), p64(30), packs_after=0)
     got = [([each.tid for each in page.transactions], [each.after for each in page.packs]) for page in pages]
     assert got == [([p64(10)], [p64(20)]), ([p64(30)], [p64(20)])]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftstorage.client import Blob, Database
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 
 
@@ -18,7 +18,10 @@ def commit(db: Database) -> None:
     db.run(change)
 
 
+_read_pages = TransactionReader.pages
+
+
 def one_by_one(*args: Any, **kwargs: Any) -> Iterator[pb.Transactions]:
-    for page in transaction_pages(*args, **kwargs):
+    for page in _read_pages(*args, **kwargs):
         for each in page.transactions:
             yield pb.Transactions(transactions=[each], packed=page.packed)

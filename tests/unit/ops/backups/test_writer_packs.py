@@ -59,7 +59,7 @@ def test_first_backup_of_a_packed_database_has_no_older_points(
 ) -> None:
     """The backup has several segments. Restoring the end of an early segment would show objects as missing."""
     monkeypatch.setattr(writer, "MAX_SEGMENT_BYTES", 0)
-    monkeypatch.setattr(writer, "transaction_pages", one_by_one)
+    monkeypatch.setattr(writer.TransactionReader, "pages", one_by_one)
     known: dict[bytes, str] = {}
     with open_database(f"embedded:{tmp_path}/data") as db:
         for n in range(7):

@@ -37,7 +37,7 @@ def test_backup_pauses_after_each_page_while_others_commit(
                 commit(db)
             yield page
 
-    monkeypatch.setattr(writer, "transaction_pages", read)
+    monkeypatch.setattr(writer.TransactionReader, "pages", read)
     clock = SimpleNamespace(time=time.time, monotonic=lambda: now, sleep=pauses.append)
     monkeypatch.setattr(writer, "time", clock)
     with open_database(f"embedded:{tmp_path}/data", blob_dir=tmp_path / "blobs") as db:

@@ -10,11 +10,10 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.storage import snapshot_reader
-from raftstorage.client.storage.history import CommittedTransaction
+from raftstorage.client.storage import transaction_reader
 from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.client.storage.transaction_reader import CommittedTransaction, TransactionReader
 from raftstorage.ops.sites.replicator import Replicator
-from raftstorage.ops.sites.sources import read_events
 from raftstorage.proto.tids import Z64, next_tid, tid_to_seconds
 from ZODB.utils import z64
 
@@ -157,10 +156,10 @@ def test_a_pack_between_the_pages_of_a_transaction(
     opened: Callable[[str], Cluster], storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The remaining records must not be taken for the complete transaction."""
-    monkeypatch.setattr(snapshot_reader, "PAGE_BYTES", 1000)
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", 1000)
     oids = [storage.new_oid() for _ in range(10)]
     serial = commit(storage, dict.fromkeys(oids, (z64, b"1" * 500)))
-    large = next(read_events(opened("site"), Z64, 0, serial))
+    large = next(TransactionReader(opened("site"), serial, on_pack="continue").events(Z64, 0, serial))
     assert isinstance(large, CommittedTransaction)
     commit(storage, {oids[-1]: (serial, b"2")})
     storage.pack(None, None, gc=False)

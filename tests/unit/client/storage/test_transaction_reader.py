@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 import pytest
+from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage import transaction_reader
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
+from ZODB.POSException import ReadConflictError
 
+from tests.support.commits import commit
 from tests.unit.conftest import tid_of
 
 
@@ -38,7 +43,7 @@ class Replicas:
 )
 def test_concurrent_pack_does_not_drop_a_record_from_a_page(refuses: int | None, data: bytes) -> None:
     replicas: Any = Replicas(refuses)
-    (page,) = transaction_pages(replicas, Z64, tid_of(9), Z64)
+    (page,) = TransactionReader(replicas, Z64, on_pack="continue").pages(Z64, tid_of(9))
     ((record,),) = (each.records for each in page.transactions)
     assert (record.data, record.large) == (data, 0)
 
@@ -69,5 +74,28 @@ class MixedVersionCluster:
 
 def test_no_record_is_duplicated_if_some_nodes_do_not_support_pieces() -> None:
     nodes: Any = MixedVersionCluster()
-    pages = transaction_pages(nodes, tid_of(1), tid_of(1), Z64)
+    pages = TransactionReader(nodes, Z64, on_pack="continue").pages(tid_of(1), tid_of(1))
     assert [record for page in pages for each in page.transactions for record in each.records] == nodes.records
+
+
+@pytest.mark.parametrize("pages_read", [0, 1])
+@pytest.mark.parametrize("is_large", [False, True])
+def test_only_a_pack_past_its_end_stops_an_iterator(tmp_path, monkeypatch, pages_read, is_large):
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", 600)
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        oids = [storage.new_oid() for _ in range(6)]
+        for some in [oids] if is_large else zip(oids):
+            last = commit(storage, dict.fromkeys(some, (Z64, b"1" * 500)))
+        continuing = TransactionReader(storage.cluster, last, on_pack="continue").transactions(Z64, last)
+        sources = storage.iterator(), storage.iterator(), continuing
+        early, late, tolerant = ((record.oid for each in source for record in each) for source in sources)
+        for each in (early, late, tolerant) * pages_read:
+            next(each)
+        storage.pack(gc=False)
+        assert list(early) == oids[pages_read:]
+        commit(storage, {oids[-1]: (last, b"2")})
+        storage.pack(gc=False)
+        with pytest.raises(ReadConflictError, match="overtaken"):
+            list(late)
+        assert list(tolerant) == oids[pages_read:-1]
+        assert [record.oid for each in storage.iterator(None, last) for record in each] == oids[:-1]
