@@ -16,6 +16,7 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 
+from ..storage.guards import historical_read
 from ..zodb import POSException
 
 #: After a contended commit, the winner waits for WAIT_FACTOR times the duration of its transaction, within the
@@ -340,6 +341,7 @@ class HistoricalSnapshot(Snapshot):
         return ()
 
     def load(self, oid: bytes) -> tuple[bytes, bytes]:
+        token = historical_read.set(self.before)
         try:
             found = self.storage.loadBefore(oid, self.before)
             if found is None:
@@ -351,6 +353,8 @@ class HistoricalSnapshot(Snapshot):
                 "pack has removed that revision"
             )
             raise
+        finally:
+            historical_read.reset(token)
         return found[0], found[1]
 
     def release(self) -> None:

@@ -2,7 +2,7 @@
 
 Stale snapshots: after a rollback of the cluster or a forced failover, a transaction's snapshot may no longer
 exist. ZODB does not tell a storage which snapshot a commit is based on, or whether a load is for a historical
-connection. The guards find both by inspecting the stack, and only after a rollback has occurred.
+connection. The guards find both through `zodb/stack.py`, and only after a rollback has occurred.
 
 Interrupted changes: a load can fail in the middle of a change. For example, a BTree has modified one node when it
 loads the next, or a money transfer has debited one account when it loads the other. If the application ignores the
@@ -12,24 +12,20 @@ second is then modified. The guards veto such commits.
 
 from __future__ import annotations
 
-import sys
-from collections import UserDict
-from collections.abc import Callable, Container
-from types import FrameType
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
-import persistent.list
 from raftstorage.client.cluster.invalidations import InvalidationQueue
-from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb import POSException, stack
 from raftstorage.proto.tids import previous_tid
 from transaction.interfaces import DoomedTransaction, TransientError
 
 from ..cluster.replicas import ROLLED_BACK_MESSAGE
 
-#: The load methods of historical connections. Their snapshots are points in time, which remain valid after a
-#: rollback.
-_HISTORICAL_LOADS = ("HistoricalStorageAdapter.load", "HistoricalSnapshot.load")
-_COMMITS = ("MVCCAdapterInstance.tpc_begin",)
+#: Set to its `before` tid by a historical view of `open` while it loads. Such a snapshot is a point in time, which
+#: remains valid after a rollback. An argument would not pass through storage wrappers.
+historical_read: ContextVar[bytes] = ContextVar("historical_read", default=b"")
 
 
 class ChangeInterrupted(DoomedTransaction, TransientError):  # type: ignore[misc]
@@ -127,13 +123,9 @@ def mark_unfinished_changes(connection: Any) -> None:
     Operations such as `names.extend(car.name for car in cars)` and `mapping |= pairs` set it only when they
     finish.
     """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        if frame.f_globals is vars(persistent.list) or frame.f_code is UserDict.__ior__.__code__:
-            changing: Any = frame.f_locals.get("self")
-            if getattr(changing, "_p_jar", None) is connection:
-                changing._p_changed = True
-        frame = frame.f_back
+    for changing in stack.find_changing_containers():
+        if getattr(changing, "_p_jar", None) is connection:
+            changing._p_changed = True
 
 
 def veto_commit(
@@ -166,23 +158,23 @@ def veto_zodb_commit(error: BaseException | None) -> None:
 
     The connection is found on the stack, because ZODB does not pass it to the storage.
     """
-    zodb = sys.modules.get("ZODB.Connection")
-    frame: FrameType | None = sys._getframe(1)
-    while zodb is not None and frame is not None:
-        if frame.f_code is zodb.Connection.setstate.__code__:
-            connection, obj = frame.f_locals["self"], frame.f_locals["obj"]
-            if may_interrupt_change(error, obj):
-                mark_unfinished_changes(connection)
-                if not connection._needs_to_join:
-                    description = f"{type(obj).__name__} 0x{obj._p_oid.hex()}"
-                    veto_commit(connection.transaction_manager.get(), error, description, connection.cacheMinimize)
-            return
-        frame = frame.f_back
+    load = stack.find_load()
+    if load is None or not may_interrupt_change(error, load.obj):
+        return
+    connection, obj = load
+    mark_unfinished_changes(connection)
+    if not getattr(connection, "_needs_to_join", False):  # in doubt, assume that the connection has changes
+        description = f"{type(obj).__name__} 0x{obj._p_oid.hex()}"
+        veto_commit(connection.transaction_manager.get(), error, description, connection.cacheMinimize)
 
 
 def check_load_snapshot(invalidations: InvalidationQueue, oid: bytes, before: bytes) -> None:
     """Raise ReadConflictError if a rollback has discarded the snapshot before tid `before`."""
-    if invalidations.is_stale(previous_tid(before)) and _find_caller(_HISTORICAL_LOADS) is None:
+    if (
+        invalidations.is_stale(previous_tid(before))
+        and historical_read.get() != before
+        and not stack.is_historical_load()
+    ):
         error = POSException.ReadConflictError(ROLLED_BACK_MESSAGE, oid=oid)
         veto_zodb_commit(error)
         raise error
@@ -190,16 +182,6 @@ def check_load_snapshot(invalidations: InvalidationQueue, oid: bytes, before: by
 
 def check_commit_snapshot(invalidations: InvalidationQueue) -> None:
     """Raise ReadConflictError if a rollback has discarded the committing ZODB connection's snapshot."""
-    start = getattr(_find_caller(_COMMITS), "_start", None)
+    start = stack.find_commit_snapshot()
     if start is not None and invalidations.is_stale(previous_tid(start)):
         raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
-
-
-def _find_caller(methods: Container[str]) -> Any:
-    """Return `self` of the innermost stack frame that runs one of `methods`, or None if there is no such frame."""
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None:
-        if frame.f_code.co_qualname in methods:
-            return frame.f_locals["self"]
-        frame = frame.f_back
-    return None

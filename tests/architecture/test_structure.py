@@ -138,6 +138,14 @@ def test_node_packages_respect_layers() -> None:
     assert wrong == set()
 
 
+def test_only_one_module_inspects_the_stack() -> None:
+    inspection = re.compile(r"\b(_getframe|currentframe|f_back|f_locals|inspect\.stack|walk_stack)\b")
+    found = [
+        path for part in ("client", "ops") for path in source_files(part) if inspection.search(path.read_text())
+    ]
+    assert found == [ROOT / "client/zodb/stack.py"]
+
+
 def test_raft_core_imports_only_pure_modules() -> None:
     wrong = {
         (path.name, name)

@@ -1,0 +1,204 @@
+"""All inspection of the call stack, for the facts that ZODB does not pass to a storage.
+
+A frame is recognized by its module and its function's qualified name, so decorators and subclasses do not hide or
+imitate it. No function here raises. If ZODB differs from what this module expects, it logs a warning that names
+the lost protection, and reports that there is no such caller.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import sys
+from collections import UserDict
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from operator import attrgetter
+from types import FrameType
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from . import INSTALLED
+
+log = logging.getLogger(__name__)
+
+Fact = TypeVar("Fact")
+
+
+class _Method(Generic[Fact]):
+    """A method of ZODB, and how to read a fact from a call of that method.
+
+    Args:
+        read: Returns the fact. Its parameters name the method's local variables that it receives.
+        consequence: What does not work if the fact cannot be read.
+    """
+
+    def __init__(self, module: str, name: str, read: Callable[..., Fact], consequence: str) -> None:
+        self.module = module
+        self.name = name
+        self._read = read
+        self._variables = tuple(inspect.signature(read).parameters)
+        self._consequence = consequence
+        if INSTALLED:
+            self.check_installed()
+
+    def check_installed(self) -> None:
+        """Log a warning if the installed ZODB lacks the method or one of its variables."""
+        try:
+            function = inspect.unwrap(attrgetter(self.name)(import_module(self.module)))
+        except (ImportError, AttributeError, ValueError):
+            self._warn("does not exist")
+            return
+        code = getattr(function, "__code__", None)
+        if code is not None and code.co_qualname == self.name:  # otherwise, an add-on has wrapped the method
+            for name in self._variables:
+                if name not in code.co_varnames:
+                    self._warn(f"has no variable {name!r}")
+
+    def read(self, frame: FrameType) -> Fact | None:
+        try:
+            return self._read(*map(frame.f_locals.__getitem__, self._variables))
+        except (AttributeError, KeyError, TypeError) as error:
+            self._warn(f"cannot be inspected ({type(error).__name__}: {error})")
+            return None
+
+    def _warn(self, problem: str) -> None:
+        _warn_once(
+            f"{self.module}.{self.name} {problem}, so {self._consequence}. Install a version of ZODB that this "
+            "release of RaftStorage was tested with, or upgrade RaftStorage"
+        )
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
+
+
+def _frames() -> Iterator[FrameType]:
+    """Yield the frames above the caller, innermost first.
+
+    Read `f_locals` only of a recognized frame: doing so keeps the frame's objects alive until it returns.
+    """
+    frame = sys._getframe(1).f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _find(*methods: _Method[Fact]) -> Fact | None:
+    """Return the fact from the innermost call of one of `methods`, or None if there is no such call."""
+    by_name = {method.name: method for method in methods}
+    for frame in _frames():
+        method = by_name.get(frame.f_code.co_qualname)
+        if method is not None and frame.f_globals.get("__name__") == method.module:
+            return method.read(frame)
+    return None
+
+
+# ---- loads ------------------------------------------------------------------------------------------------------
+
+
+class Load(NamedTuple):
+    """An object that a ZODB connection is loading."""
+
+    connection: Any
+    obj: Any
+
+
+_SETSTATE = _Method(
+    "ZODB.Connection",
+    "Connection.setstate",
+    lambda self, obj: Load(self, obj),
+    "a change that a failed load has interrupted, or a blob whose file was evicted, can be committed incompletely",
+)
+_HISTORICAL_LOAD = _Method(
+    "ZODB.mvccadapter",
+    "HistoricalStorageAdapter.load",
+    lambda: True,
+    "historical connections can raise ReadConflictError after a rollback of the cluster",
+)
+
+
+def find_load() -> Load | None:
+    """Return the object that a ZODB connection is loading in this thread, or None."""
+    return _find(_SETSTATE) or _find_replaced_load()
+
+
+def _find_replaced_load() -> Load | None:
+    """Like `find_load`, if an add-on has replaced `Connection.setstate` and does not call the original."""
+    try:
+        code = sys.modules["ZODB.Connection"].Connection.setstate.__code__
+    except (KeyError, AttributeError):
+        return None
+    if code.co_varnames[:2] != ("self", "obj"):
+        return None
+    return next((_SETSTATE.read(frame) for frame in _frames() if frame.f_code is code), None)
+
+
+def is_historical_load() -> bool:
+    """Return whether a historical ZODB connection is loading an object in this thread."""
+    return bool(_find(_HISTORICAL_LOAD))
+
+
+def find_changing_containers() -> list[Any]:
+    """Return the persistent lists and mappings that this thread is in the middle of modifying."""
+    return [
+        frame.f_locals.get("self")
+        for frame in _frames()
+        if frame.f_globals.get("__name__") == "persistent.list" or frame.f_code is UserDict.__ior__.__code__
+    ]
+
+
+# ---- commits ----------------------------------------------------------------------------------------------------
+
+_TPC_BEGIN: _Method[bytes | None] = _Method(
+    "ZODB.mvccadapter",
+    "MVCCAdapterInstance.tpc_begin",
+    lambda self: self._start,
+    "a transaction can commit although a rollback of the cluster has discarded its snapshot",
+)
+
+
+def find_commit_snapshot() -> bytes | None:
+    """Return the tid before which the ZODB connection that is calling `tpc_begin` reads, or None."""
+    return _find(_TPC_BEGIN)
+
+
+# ---- databases --------------------------------------------------------------------------------------------------
+
+
+class CallingDatabase(NamedTuple):
+    """A `ZODB.DB`'s name, and the other databases of its multi-database by name."""
+
+    name: str
+    others: Mapping[str, Any]
+
+
+def _describe_database(db: Any) -> CallingDatabase:
+    return CallingDatabase(db.database_name, {name: each for name, each in db.databases.items() if each is not db})
+
+
+_LOCATION_UNCHECKED = "two databases with the same location are not detected"
+_GC_UNSAFE = "a pack without gc=False can remove objects that other databases refer to"
+_DATABASE_METHODS = (
+    _Method(
+        "ZODB.DB",
+        "DB.__init__",  # the attributes are not set yet
+        lambda database_name, databases: CallingDatabase(database_name, databases or {}),
+        _LOCATION_UNCHECKED,
+    ),
+    _Method("ZODB.DB", "DB.pack", lambda self: _describe_database(self), _GC_UNSAFE),
+    *(
+        _Method("ZODB.Connection", name, lambda self: _describe_database(self.db()), consequence)
+        for name, consequence in (
+            ("Connection.tpc_begin", _LOCATION_UNCHECKED),
+            ("Connection._store_objects", _GC_UNSAFE),
+            ("Connection._commit_savepoint", _GC_UNSAFE),
+        )
+    ),
+)
+
+
+def find_calling_database() -> CallingDatabase | None:
+    """Return the database that this thread is opening, packing or committing to, or None."""
+    return _find(*_DATABASE_METHODS)
