@@ -22,6 +22,7 @@ from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 from transaction.interfaces import TransientError
 
+from ..storage.features import StorageFeatures
 from ..zodb import POSException
 from .history import decode_text
 
@@ -37,7 +38,7 @@ PAGE_TRANSACTIONS = 100
 
 
 def load_references(
-    storage: Any, oids: Sequence[bytes], before: bytes
+    storage: Any, features: StorageFeatures, oids: Sequence[bytes], before: bytes
 ) -> Iterator[tuple[bytes, set[bytes] | None]]:
     """Yield each oid with the oids that the object referred to just before transaction `before`.
 
@@ -46,7 +47,7 @@ def load_references(
     """
     for start in range(0, len(oids), PREFETCH_BATCH_SIZE):
         batch = oids[start : start + PREFETCH_BATCH_SIZE]
-        if len(batch) > 1 and hasattr(storage, "prefetch") and not hasattr(storage, "poll_invalidations"):
+        if len(batch) > 1 and features.has_prefetch and not features.has_native_mvcc:
             storage.prefetch(batch, before)
         for oid in batch:
             try:
@@ -59,14 +60,18 @@ def load_references(
                 yield oid, set()
 
 
-def find_relinked(storage: Any, tid: bytes, changed: Sequence[bytes]) -> tuple[set[bytes], bool]:
+def find_relinked(
+    storage: Any, features: StorageFeatures, tid: bytes, changed: Sequence[bytes]
+) -> tuple[set[bytes], bool]:
     """Find the unchanged objects that transaction `tid` linked to or unlinked from the objects it changed.
 
     Returns their oids, and whether any of the changed objects had no earlier record.
     """
     gone, new, has_new = set[bytes](), set[bytes](), False
     for (_, then), (_, now) in zip(
-        load_references(storage, changed, tid), load_references(storage, changed, next_tid(tid)), strict=True
+        load_references(storage, features, changed, tid),
+        load_references(storage, features, changed, next_tid(tid)),
+        strict=True,
     ):
         has_new = has_new or then is None
         gone |= (then or set()) - (now or set())
@@ -91,6 +96,7 @@ class ReachabilityGraph:
     def __init__(self, storage: Any, tid: bytes) -> None:
         self.has_missing_records = False
         self._storage = storage
+        self._features = StorageFeatures.detect(storage)
         self._references: dict[bytes, tuple[bytes, ...]] = {}
         #: The referrers of each oid, including oids of missing objects. Most objects have a single referrer, which
         #: is stored without a dictionary to save memory.
@@ -103,7 +109,7 @@ class ReachabilityGraph:
         linked: list[bytes] = []
         unlinked: list[bytes] = []
         deleted: list[bytes] = []
-        for oid, refers_to in load_references(self._storage, changed, next_tid(tid)):
+        for oid, refers_to in load_references(self._storage, self._features, changed, next_tid(tid)):
             if oid not in self._references:
                 if oid in self._referrers or oid == Z64:  # the target of a dangling reference now exists
                     linked.append(oid)
@@ -156,7 +162,7 @@ class ReachabilityGraph:
         pending = {oid for oid in oids if oid not in self._references}
         while pending:
             batch, pending = list(pending), set()
-            for oid, refers_to in load_references(self._storage, batch, next_tid(tid)):
+            for oid, refers_to in load_references(self._storage, self._features, batch, next_tid(tid)):
                 if refers_to is not None:
                     self._references[oid] = tuple(refers_to)
                     added.append(oid)
@@ -255,6 +261,7 @@ class Change(_Transaction):
     added: Sequence[bytes]
     deleted: Sequence[bytes]
     _storage: Any = None
+    _features: StorageFeatures
 
     @property
     def changed(self) -> Sequence[bytes]:
@@ -274,8 +281,8 @@ class Change(_Transaction):
         Raises:
             ChangesLost: A pack has removed those revisions.
         """
-        more, has_new = find_relinked(self._storage, self.tid, self.changed)
-        if has_new and hasattr(self._storage, "lastPack") and (packed := self._storage.lastPack()) >= self.tid:
+        more, has_new = find_relinked(self._storage, self._features, self.tid, self.changed)
+        if has_new and self._features.has_last_pack and (packed := self._storage.lastPack()) >= self.tid:
             raise _lost_to_pack_error(packed)
         return [*self.changed, *more]
 
@@ -313,9 +320,10 @@ class ChangeFeed:
     def __init__(self, storage: Any, since: bytes, *, is_tid: bool, waits: bool, deleted: bool = False):
         self.since = since
         self._shared_storage = storage
+        self._features = StorageFeatures.detect(storage)
         self._finds_deleted = deleted
         self._graph: ReachabilityGraph | None = None  # the graph as of transaction `_read_to`
-        self._storage = storage.new_instance() if hasattr(storage, "poll_invalidations") else storage
+        self._storage = storage.new_instance() if self._features.has_native_mvcc else storage
         self._owns_storage = self._storage is not storage
         self._waits = waits
         self._read_to = self._up_to = since
@@ -409,8 +417,7 @@ class ChangeFeed:
             if self._finds_deleted and self._graph is None:
                 self._graph = ReachabilityGraph(self._shared_storage, self._read_to)
             if self._pages is None:
-                # DemoStorage also has a `changes` attribute, but it is a storage and not callable.
-                last, is_cluster = self._latest_tid(), callable(getattr(self._storage, "changes", None))
+                last, is_cluster = self._latest_tid(), self._features.has_cluster
                 # A cluster that is behind the feed may have been rolled back, so read from it to find out.
                 if last == self._read_to or (last < self._read_to and not (is_cluster and self._is_tid)):
                     return False
@@ -419,7 +426,7 @@ class ChangeFeed:
                 self._pages = read(self._storage, self._read_to, self._up_to, self._is_tid)
             page = next(self._pages, None)
             for change in page or ():
-                change._storage = self._shared_storage
+                change._storage, change._features = self._shared_storage, self._features
                 if self._graph is not None:
                     graph, self._graph = self._graph, None  # discard the graph if the update fails
                     change.added, change.deleted = graph.apply_transaction(change.tid, change.changed)
@@ -447,7 +454,7 @@ class ChangeFeed:
 
     def _require_unpacked(self, tid: bytes) -> None:
         """Raise ChangesLost if a pack has passed transaction `tid` since the feed read that transaction."""
-        if hasattr(self._storage, "lastPack") and (packed := self._storage.lastPack()) > tid:
+        if self._features.has_last_pack and (packed := self._storage.lastPack()) > tid:
             raise _lost_to_pack_error(packed)
 
     def _latest_tid(self) -> bytes:
@@ -455,7 +462,7 @@ class ChangeFeed:
         if self._owns_storage:
             self._storage.sync()
             self._storage.poll_invalidations()
-        elif not self._waits and hasattr(self._storage, "catch_up"):
+        elif not self._waits and self._features.has_cluster:
             self._storage.catch_up()
         last: bytes = self._storage.lastTransaction()
         return last

@@ -687,7 +687,7 @@ class Database:
 
     def _latest_tid(self) -> bytes:
         """Return the tid of the latest committed transaction, including commits by other processes."""
-        if hasattr(self.storage, "catch_up"):
+        if self._snapshots.features.has_cluster:
             self.storage.catch_up()
         last: bytes = self.storage.lastTransaction()
         return last
@@ -716,7 +716,7 @@ class Database:
             Unsupported: The storage is a history-free RelStorage.
         """
         self._require_open()
-        if getattr(self.storage, "keep_history", True) is False:
+        if not self._snapshots.features.keeps_history:
             raise POSException.Unsupported("a history-free RelStorage does not support change feeds")
         is_tid = not isinstance(since, datetime)
         if since is None:
@@ -798,7 +798,7 @@ class Database:
 
     def mark_referenced(self) -> None:
         """Record that another database refers to this database. Called before such a reference is stored."""
-        if hasattr(self.storage, "mark_referenced"):
+        if self._snapshots.features.has_cluster:
             self.storage.mark_referenced()
 
     def pack(self, until: datetime | float | None = None, *, days: float = 0, collect: bool | None = None) -> None:

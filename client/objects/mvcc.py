@@ -16,6 +16,7 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 
+from ..storage.features import StorageFeatures
 from ..storage.guards import historical_read
 from ..zodb import POSException
 
@@ -36,11 +37,12 @@ class FairnessBackoff:
 
     After a conflict, the loser must load the winner's changes while the winner continues immediately, so the
     winner would win every time. A winner therefore waits briefly for another transaction to change its objects,
-    and stops doing so after a few fruitless waits. The storage may also report contenders that have not won yet.
+    and stops doing so after a few fruitless waits. `count_contended` returns the number of commits for whose
+    objects others have waited, which reveals contenders that have not won yet.
     """
 
-    def __init__(self, storage: object = None) -> None:
-        self._storage = storage
+    def __init__(self, count_contended: Callable[[], int] = lambda: 0) -> None:
+        self._count_contended = count_contended
         self._contended_commits = 0
         self.waits_left = 0  # 0 means that there is no known contention
         # Use `with self._lock`, not the condition: an asynchronous exception in `Condition.__enter__` would leave
@@ -58,10 +60,7 @@ class FairnessBackoff:
 
         `committer` is the snapshot that committed, or None for a commit by another process.
         """
-        if (
-            committer is not None
-            and (contended := getattr(self._storage, "contended_commits", 0)) != self._contended_commits
-        ):
+        if committer is not None and (contended := self._count_contended()) != self._contended_commits:
             self._contended_commits = contended
             self.waits_left = max(self.waits_left, 1)
         if not self.waits_left:
@@ -109,23 +108,26 @@ class SnapshotManager:
     def __init__(self, storage: Any, resolve: Callable[..., bytes]) -> None:
         self.resolve_conflict = resolve
         self._storage = storage
-        self._has_native_mvcc = hasattr(storage, "poll_invalidations")  # true for RelStorage
+        self.features = StorageFeatures.detect(storage)
         self._lock = threading.Lock()
         self._listeners: list[ref[CommitListener]] = []
-        self.fairness = FairnessBackoff(storage)
-        if not self._has_native_mvcc and hasattr(storage, "registerDB"):
+        self.fairness = (
+            FairnessBackoff(lambda: storage.contended_commits) if self.features.has_cluster else FairnessBackoff()
+        )
+        if not self.features.has_native_mvcc and self.features.has_register_db:
             storage.registerDB(self)
 
     def new_snapshot(self) -> Snapshot:
-        if self._has_native_mvcc:
-            return _NativeMvccSnapshot(self._storage.new_instance())
+        if self.features.has_native_mvcc:
+            return _NativeMvccSnapshot(self._storage.new_instance(), self.features)
         snapshot = _InvalidationSnapshot(self._storage, self)
         self.add_listener(snapshot)
         return snapshot
 
     def new_historical_snapshot(self, before: bytes) -> Snapshot:
         """Return a fixed snapshot of the database just before transaction `before`."""
-        return HistoricalSnapshot(self._storage.new_instance() if self._has_native_mvcc else self._storage, before)
+        storage = self._storage.new_instance() if self.features.has_native_mvcc else self._storage
+        return HistoricalSnapshot(storage, self.features, before)
 
     def add_listener(self, listener: CommitListener) -> None:
         """Notify `listener` of every commit. Only a weak reference to the listener is kept."""
@@ -167,13 +169,15 @@ class Snapshot:
 
     Attributes:
         storage: The storage that the connection commits to.
+        features: What that storage can do.
         before: Transactions with this tid or a later tid are not visible.
     """
 
     before = b""
 
-    def __init__(self, storage: Any) -> None:
+    def __init__(self, storage: Any, features: StorageFeatures) -> None:
         self.storage = storage
+        self.features = features
 
     def advance(self, sync: bool) -> Sequence[bytes] | None:
         """Advance to the latest transaction, and return the changed oids, or None if any object may have changed.
@@ -198,7 +202,7 @@ class Snapshot:
         return self.storage.openCommittedBlobFile(oid, serial, blob)
 
     def prefetch(self, oids: Iterable[bytes]) -> None:
-        if hasattr(self.storage, "prefetch"):
+        if self.features.has_prefetch:
             self.storage.prefetch(oids, self.before)
 
     def read_ahead(self, oids: Sequence[bytes]) -> None:
@@ -229,16 +233,12 @@ class _InvalidationSnapshot(Snapshot):
     """A snapshot of a shared storage that sends invalidations."""
 
     def __init__(self, storage: Any, manager: SnapshotManager) -> None:
-        super().__init__(storage)
+        super().__init__(storage, manager.features)
         self._manager = manager
         self._lock = threading.Lock()
         self._changes: set[bytes] | None = set()
         self._last = b""  # tid of the latest invalidation
         self._load = storage.loadBefore
-        self._sync = getattr(storage, "sync", None)
-        self._commit = getattr(storage, "commit_one_phase", None)
-        # Check the class, not the instance: a wrapper (such as a compressing storage) forwards unknown attributes.
-        self._has_batch_load = hasattr(type(storage), "load_many_local")
         # Records as of `before`, kept until they are loaded.
         self._read_ahead_records: dict[bytes, tuple[bytes, bytes]] = {}
 
@@ -255,8 +255,8 @@ class _InvalidationSnapshot(Snapshot):
             self._changes = None
 
     def advance(self, sync: bool) -> Sequence[bytes] | None:
-        if sync and self._sync is not None:
-            self._sync()
+        if sync and self.features.has_sync:
+            self.storage.sync()
         last = self.storage.lastTransaction()
         self._read_ahead_records.clear()
         with self._lock:  # an invalidation may have arrived since `lastTransaction`
@@ -280,7 +280,7 @@ class _InvalidationSnapshot(Snapshot):
     def read_ahead(self, oids: Sequence[bytes]) -> None:
         if len(self._read_ahead_records) > MAX_READ_AHEAD_RECORDS:
             self._read_ahead_records.clear()
-        if self._has_batch_load:
+        if self.features.has_batch_load:
             self._read_ahead_records |= self.storage.load_many_local(oids, self.before)
         self.prefetch(oids)
 
@@ -291,9 +291,11 @@ class _InvalidationSnapshot(Snapshot):
                 self._load(Z64, self.before)
 
     def commit_one_phase(self, transaction: Any, oids: Collection[bytes]) -> tuple[bytes, Sequence[bytes]] | None:
-        if self._commit is None:
+        if not self.features.has_cluster:
             return None
-        committed: tuple[bytes, Sequence[bytes]] = self._commit(transaction, self._make_commit_callback(oids))
+        committed: tuple[bytes, Sequence[bytes]] = self.storage.commit_one_phase(
+            transaction, self._make_commit_callback(oids)
+        )
         return committed
 
     def finish(self, transaction: Any, oids: Collection[bytes]) -> bytes:
@@ -323,7 +325,7 @@ class _NativeMvccSnapshot(Snapshot):
         return None if changes is None else list(changes)
 
     def prefetch(self, oids: Iterable[bytes]) -> None:
-        if hasattr(self.storage, "prefetch"):
+        if self.features.has_prefetch:
             self.storage.prefetch(oids)
 
     def release(self) -> None:
@@ -333,8 +335,8 @@ class _NativeMvccSnapshot(Snapshot):
 class HistoricalSnapshot(Snapshot):
     """A snapshot that is fixed at an earlier transaction and never advances."""
 
-    def __init__(self, storage: Any, before: bytes) -> None:
-        super().__init__(storage)
+    def __init__(self, storage: Any, features: StorageFeatures, before: bytes) -> None:
+        super().__init__(storage, features)
         self.before = before
 
     def advance(self, sync: bool) -> Sequence[bytes] | None:
@@ -358,7 +360,7 @@ class HistoricalSnapshot(Snapshot):
         return found[0], found[1]
 
     def release(self) -> None:
-        if hasattr(self.storage, "release"):
+        if self.features.has_native_mvcc:
             self.storage.release()
 
 

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from ..zodb import POSException
 from ..zodb.stack import find_calling_database
+from .features import StorageFeatures
 
 if TYPE_CHECKING:
     from ZODB.DB import DB
@@ -68,7 +69,7 @@ def mark_referenced_databases(data: bytes) -> None:
     """
     database = find_calling_database()
     for name, other in database.others.items() if database is not None else ():
-        if name.encode() in data and hasattr(other.storage, "mark_referenced"):
+        if name.encode() in data and StorageFeatures.detect(other.storage).has_cluster:
             other.storage.mark_referenced()
 
 

@@ -94,7 +94,7 @@ def test_storage_reports_contenders_to_the_winner() -> None:
     class ContendedStorage:
         contended_commits = 0
 
-    backoff, storage = FairnessBackoff(ContendedStorage), object()
+    backoff, storage = FairnessBackoff(lambda: ContendedStorage.contended_commits), object()
     backoff.record_commit(b"1", [b"a"], storage)
     assert not backoff.waits_left
     ContendedStorage.contended_commits = 1
