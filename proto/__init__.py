@@ -51,6 +51,8 @@ PACK_MERGE_LEVEL = 12
 IN_PLACE_LEVEL = 13
 #: From this feature level on, a restore, a recovery and a forced promotion skip oids that may have been issued.
 OID_SKIP_LEVEL = 13
+#: From this feature level on, each database records its epoch history.
+EPOCHS_LEVEL = 13
 #: From this feature level on, the keep-garbage mark is replicated state of a database.
 KEEP_GARBAGE_LEVEL = 13
 #: The feature level that adds quotas, and the owners of subscriptions.

@@ -536,17 +536,19 @@ class Revision(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., size: _Optional[int] = ..., no_data: _Optional[bool] = ...) -> None: ...
 
 class ReadBarrier(_message.Message):
-    __slots__ = ("known", "local", "all_databases")
+    __slots__ = ("known", "local", "all_databases", "with_position")
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     LOCAL_FIELD_NUMBER: _ClassVar[int]
     ALL_DATABASES_FIELD_NUMBER: _ClassVar[int]
+    WITH_POSITION_FIELD_NUMBER: _ClassVar[int]
     known: bytes
     local: bool
     all_databases: bool
-    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ...) -> None: ...
+    with_position: bool
+    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ...) -> None: ...
 
 class ReadPoint(_message.Message):
-    __slots__ = ("last_tid", "databases")
+    __slots__ = ("last_tid", "databases", "position")
     class DatabasesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -556,9 +558,41 @@ class ReadPoint(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     LAST_TID_FIELD_NUMBER: _ClassVar[int]
     DATABASES_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     last_tid: bytes
     databases: _containers.ScalarMap[str, bytes]
-    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+    position: Position
+    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+
+class Position(_message.Message):
+    __slots__ = ("last_tid", "pack_steps", "epochs")
+    LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    PACK_STEPS_FIELD_NUMBER: _ClassVar[int]
+    EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    last_tid: bytes
+    pack_steps: int
+    epochs: _containers.RepeatedCompositeFieldContainer[Epoch]
+    def __init__(self, last_tid: _Optional[bytes] = ..., pack_steps: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[Epoch, _Mapping]]] = ...) -> None: ...
+
+class Epoch(_message.Message):
+    __slots__ = ("id", "tid", "pack_steps")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    TID_FIELD_NUMBER: _ClassVar[int]
+    PACK_STEPS_FIELD_NUMBER: _ClassVar[int]
+    id: bytes
+    tid: bytes
+    pack_steps: int
+    def __init__(self, id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., pack_steps: _Optional[int] = ...) -> None: ...
+
+class StoredEpochs(_message.Message):
+    __slots__ = ("known", "leader_id", "pack_steps")
+    KNOWN_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ID_FIELD_NUMBER: _ClassVar[int]
+    PACK_STEPS_FIELD_NUMBER: _ClassVar[int]
+    known: Position
+    leader_id: bytes
+    pack_steps: int
+    def __init__(self, known: _Optional[_Union[Position, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., pack_steps: _Optional[int] = ...) -> None: ...
 
 class ReadTransactions(_message.Message):
     __slots__ = ("start", "stop", "max_bytes", "at_least", "in_pieces", "position", "only_oids", "leaves_large", "packs_after", "with_ids", "only_local_blobs")
@@ -605,20 +639,22 @@ class Transactions(_message.Message):
     def __init__(self, transactions: _Optional[_Iterable[_Union[CommittedTransaction, _Mapping]]] = ..., more: _Optional[bool] = ..., next: _Optional[bytes] = ..., position: _Optional[int] = ..., packed: _Optional[bytes] = ..., packs: _Optional[_Iterable[_Union[PackEvent, _Mapping]]] = ..., packs_forgotten: _Optional[int] = ...) -> None: ...
 
 class PackEvent(_message.Message):
-    __slots__ = ("number", "after", "tid", "collect", "oids", "last")
+    __slots__ = ("number", "after", "tid", "collect", "oids", "last", "pack_steps")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COLLECT_FIELD_NUMBER: _ClassVar[int]
     OIDS_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    PACK_STEPS_FIELD_NUMBER: _ClassVar[int]
     number: int
     after: bytes
     tid: bytes
     collect: bool
     oids: _containers.RepeatedScalarFieldContainer[bytes]
     last: bool
-    def __init__(self, number: _Optional[int] = ..., after: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., oids: _Optional[_Iterable[bytes]] = ..., last: _Optional[bool] = ...) -> None: ...
+    pack_steps: int
+    def __init__(self, number: _Optional[int] = ..., after: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., oids: _Optional[_Iterable[bytes]] = ..., last: _Optional[bool] = ..., pack_steps: _Optional[int] = ...) -> None: ...
 
 class CommittedTransaction(_message.Message):
     __slots__ = ("tid", "status", "user", "description", "extension", "records", "transaction_id")
@@ -801,13 +837,14 @@ class SubscriptionOwner(_message.Message):
     def __init__(self, name: _Optional[str] = ..., scoped: _Optional[bool] = ...) -> None: ...
 
 class Stand(_message.Message):
-    __slots__ = ("follow", "pack", "reached", "open", "stop", "told", "following")
+    __slots__ = ("follow", "pack", "reached", "open", "stop", "told", "source", "following")
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
     PACK_FIELD_NUMBER: _ClassVar[int]
     REACHED_FIELD_NUMBER: _ClassVar[int]
     OPEN_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     TOLD_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     follow: Follow
     pack: PackEvent
@@ -815,8 +852,17 @@ class Stand(_message.Message):
     open: Open
     stop: Stop
     told: bytes
+    source: SourcePosition
     following: bytes
-    def __init__(self, follow: _Optional[_Union[Follow, _Mapping]] = ..., pack: _Optional[_Union[PackEvent, _Mapping]] = ..., reached: _Optional[_Union[Reached, _Mapping]] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., told: _Optional[bytes] = ..., following: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, follow: _Optional[_Union[Follow, _Mapping]] = ..., pack: _Optional[_Union[PackEvent, _Mapping]] = ..., reached: _Optional[_Union[Reached, _Mapping]] = ..., open: _Optional[_Union[Open, _Mapping]] = ..., stop: _Optional[_Union[Stop, _Mapping]] = ..., told: _Optional[bytes] = ..., source: _Optional[_Union[SourcePosition, _Mapping]] = ..., following: _Optional[bytes] = ...) -> None: ...
+
+class SourcePosition(_message.Message):
+    __slots__ = ("position", "has_packs")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    HAS_PACKS_FIELD_NUMBER: _ClassVar[int]
+    position: Position
+    has_packs: bool
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., has_packs: _Optional[bool] = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("takeover", "told", "oids")
@@ -843,20 +889,22 @@ class Stop(_message.Message):
     def __init__(self, takeover: _Optional[bytes] = ..., site: _Optional[str] = ..., common: _Optional[bytes] = ..., promoted: _Optional[int] = ..., packs: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("following", "site", "history", "origin", "promoted", "expected_last_tid")
+    __slots__ = ("following", "site", "history", "origin", "promoted", "expected_last_tid", "position")
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     SITE_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     PROMOTED_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     following: bytes
     site: str
     history: str
     origin: str
     promoted: int
     expected_last_tid: bytes
-    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ..., expected_last_tid: _Optional[bytes] = ...) -> None: ...
+    position: Position
+    def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ..., expected_last_tid: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class Reached(_message.Message):
     __slots__ = ("complete", "behind", "whole_from", "trouble")
@@ -1333,7 +1381,7 @@ class OidRange(_message.Message):
     def __init__(self, first: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "keep_garbage", "tier", "joint", "catalog", "database")
+    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "leader_id", "keep_garbage", "tier", "joint", "catalog", "database")
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ALLOCATE_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
@@ -1345,6 +1393,7 @@ class Command(_message.Message):
     BLOB_FILE_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBE_FIELD_NUMBER: _ClassVar[int]
     STAND_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
@@ -1361,12 +1410,13 @@ class Command(_message.Message):
     blob_file: BlobFileCommand
     subscribe: SubscribeCommand
     stand: StandCommand
+    leader_id: bytes
     keep_garbage: KeepGarbage
     tier: TierCommand
     joint: JointCommand
     catalog: CatalogCommand
     database: int
-    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
+    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota")

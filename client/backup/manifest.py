@@ -25,6 +25,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Any
 
+from raftstorage.proto.epochs import NO_POSITION, Epoch, Position
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -131,6 +132,8 @@ class Manifest:
             taken it from the local clock.
         promoted: When the primary site was promoted (`Lineage.promoted`), or 0 for the original site.
         name: The database's name, if the backup is part of a backup set. Empty for the name "1".
+        recorded: The backup's position in the epoch history of its source, as of the latest run that proved it.
+            Older releases drop this field.
     """
 
     backup: str
@@ -145,11 +148,17 @@ class Manifest:
     database_time: float = 0.0
     promoted: int = 0
     name: str = ""
+    recorded: Position = NO_POSITION
 
     @property
     def last(self) -> bytes:
         """The tid of the latest transaction in the backup, or Z64 if the backup is empty."""
         return max((part.last for part in self.parts), default=Z64)
+
+    @property
+    def position(self) -> Position:
+        """The position of the backup's latest state."""
+        return self.recorded.at(self.last, self.recorded.pack_steps)
 
     @property
     def complete_until(self) -> float:
@@ -706,7 +715,18 @@ def _encode_manifest(manifest: Manifest) -> bytes:
     ]
     fields: dict[str, Any] = {"format": FORMAT, "written": datetime.now(UTC).isoformat(timespec="seconds")}
     fields |= asdict(manifest) | {"parts": parts, "packed": manifest.packed.hex()}
-    return encode_checksummed(fields)
+    return encode_checksummed(fields | {"recorded": _encode_position(manifest.recorded)})
+
+
+def _encode_position(position: Position) -> dict[str, Any]:
+    epochs = [f"{each.id.hex()}:{each.tid.hex()}:{each.pack_steps}" for each in position.epochs]
+    return {"last_tid": position.last_tid.hex(), "pack_steps": position.pack_steps, "epochs": epochs}
+
+
+def _decode_position(fields: dict[str, Any]) -> Position:
+    rows = (each.split(":") for each in fields["epochs"])
+    epochs = tuple(Epoch(bytes.fromhex(id_), bytes.fromhex(tid), int(steps)) for id_, tid, steps in rows)
+    return Position(bytes.fromhex(fields["last_tid"]), fields["pack_steps"], epochs)
 
 
 def encode_checksummed(fields: dict[str, Any]) -> bytes:
@@ -748,4 +768,6 @@ def _read_manifest(name: str, store: Store) -> Manifest:
     parts = [_decode_segment_info(part) for part in fields["parts"]]
     known: dict[str, Any] = {each: fields[each] for each in Manifest.__slots__ if each in fields}
     known |= {"parts": parts, "packed": bytes.fromhex(fields["packed"])}
+    if "recorded" in known:
+        known["recorded"] = _decode_position(known["recorded"])
     return Manifest(**known)

@@ -411,6 +411,8 @@ class LocalService(StorageService):
             session.defers_invalidations = False
             event = pb.Event()
             event.id, event.read_point.last_tid = request_id, self._engine.last_tid
+            if request.read_barrier.with_position:
+                event.read_point.position.CopyFrom(self._engine.epochs.position.to_message())
             put(event)
             return True
         writer, self._last_writer = self._last_writer, session

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from raftstorage.node.engine.batch import WriteBatch
 from raftstorage.node.engine.blobs import Blobs, MissingUpload
+from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.fragments import FragmentSequence
 from raftstorage.node.engine.kv import Change
@@ -72,6 +73,7 @@ class Commits:
         blobs: Blobs,
         fragments: Fragments,
         sites: Sites,
+        epochs: Epochs,
     ) -> None:
         self._state = state
         self._batch = batch
@@ -79,6 +81,7 @@ class Commits:
         self._blobs = blobs
         self._fragments = fragments
         self._sites = sites
+        self._epochs = epochs
 
     # ---- commands ------------------------------------------------------------------------------------
 
@@ -218,6 +221,7 @@ class Commits:
             ("ids", transaction_id, seal(tid + order)),
             ("id_order", order, seal(transaction_id)),
         )
+        self._epochs.enter_epoch(index, changes)
         previous, self._state.last_tid = self._state.last_tid, tid
         if previous < self._sites.readable_from <= tid:
             self._sites.apply_missed_pack(index, changes)

@@ -15,6 +15,7 @@ from raftstorage.node.engine.batch import WriteBatch
 from raftstorage.node.engine.blob_store import BlobStore
 from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.catalog import Catalog
+from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
@@ -59,6 +60,7 @@ class Engine:
         fragments: Tracks the open fragment sequence of a large transaction, and orphaned fragments.
         gc_marks: Stores the progress of garbage collection.
         subscriptions: Tracks the backups and secondary sites that hold back packs.
+        epochs: Records the epoch history, against which copies are checked.
         packs: Applies packs, and removes packed revisions.
         sites: Tracks the role of this cluster as a primary or secondary site.
         commits: Checks for conflicts and applies commits.
@@ -79,9 +81,12 @@ class Engine:
         self.fragments = Fragments(state, self.blobs)
         self.gc_marks = GcMarks(state)
         self.subscriptions = Subscriptions(state)
-        self.packs = Packs(state, self.reader, self.blobs, self.fragments, self.gc_marks, self.subscriptions)
-        self.sites = Sites(state, self.subscriptions, self.packs)
-        self.commits = Commits(state, batch, self.reader, self.blobs, self.fragments, self.sites)
+        self.epochs = Epochs(state)
+        self.packs = Packs(
+            state, self.reader, self.blobs, self.fragments, self.gc_marks, self.subscriptions, self.epochs
+        )
+        self.sites = Sites(state, self.subscriptions, self.packs, self.epochs)
+        self.commits = Commits(state, batch, self.reader, self.blobs, self.fragments, self.sites, self.epochs)
         self._batch = batch
         self._linked_files = linked_files
         self._catalog = catalog
@@ -91,7 +96,7 @@ class Engine:
     @property
     def stateful_parts(
         self,
-    ) -> tuple[EngineState | BlobStore | Blobs | Fragments | Packs | Subscriptions | Sites | Tier, ...]:
+    ) -> tuple[EngineState | BlobStore | Blobs | Fragments | Packs | Subscriptions | Sites | Tier | Epochs, ...]:
         """The components that hold state in memory, in the order in which they are loaded."""
         return (
             self.state,
@@ -101,6 +106,7 @@ class Engine:
             self.packs,
             self.subscriptions,
             self.sites,
+            self.epochs,
             self.tier,
         )
 
@@ -248,6 +254,8 @@ class Engine:
                 return self.subscriptions.apply_subscribe(index, command.subscribe, changes)
             case "stand":
                 return self.sites.apply_site_command(index, command.stand, changes)
+            case "leader_id":
+                return self.epochs.apply_leader_id(index, command.leader_id, changes)
             case "tier":
                 return self.tier.apply(index, command.tier, changes)
         return ApplyResult(index, rejection="unknown command type: this version does not support it")

@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from raftstorage.node.engine.blobs import Blobs
+from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
@@ -106,6 +107,7 @@ class Packs:
         fragments: Fragments,
         gc_marks: GcMarks,
         subscriptions: Subscriptions,
+        epochs: Epochs,
     ) -> None:
         self._state = state
         self._reader = reader
@@ -113,6 +115,7 @@ class Packs:
         self._fragments = fragments
         self._gc_marks = gc_marks
         self._subscriptions = subscriptions
+        self._epochs = epochs
         self.removal = RemovalProgress()
         #: The keep-garbage mark: other databases may refer to objects that are unreachable in this database.
         self.keeps_garbage = False
@@ -168,9 +171,9 @@ class Packs:
             self.removal = self.removal.restart()
             changes.append(("packing", _REMOVAL_KEY, self.removal.sealed()))
             self._subscriptions.record_missed_pack(tid, changes)
-            self._subscriptions.record_event(
-                pb.PackEvent(tid=tid, collect=command.collect, last=not command.collect), changes
-            )
+            event = pb.PackEvent(tid=tid, collect=command.collect, last=not command.collect)
+            event.pack_steps = self._epochs.count_pack_step(index, changes)
+            self._subscriptions.record_event(event, changes)
         self._subscriptions.defer_pack(command, requested_tid, changes)
         return ApplyResult(index, pack=self._state.pack)
 
@@ -201,6 +204,8 @@ class Packs:
         )
         if removed or command.last:
             event = pb.PackEvent(tid=pack.tid, collect=True, oids=removed, last=command.last)
+            if removed:
+                event.pack_steps = self._epochs.count_pack_step(index, changes)
             self._subscriptions.record_event(event, changes)
         return ApplyResult(index, pack=self._state.pack)
 

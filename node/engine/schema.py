@@ -19,6 +19,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
                   "membership"         -> data of the latest MEMBERSHIP entry; absent if there was none
                   "staging"            -> the open fragment sequence, which the next entry may continue
                   "standing"           -> the site role; see `sites.py`
+                  "epochs", "leader"   -> the epoch history, and the id of the latest leader; see `epochs.py`
                   "dropped" + index    -> tid and page count of the orphaned fragments that began at index
     packing       "pack"               -> replicated state of the latest pack; see `pack.py`
                   "keep-garbage"       -> empty; present if the database has the keep-garbage mark
@@ -39,7 +40,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
     offloaded     the rows of the blobs that are in the blob store; see `tier.py`, also for its keys in `meta`
 
 Each named database has the same families under its own key prefix; see `slots.py`. Only the default database has
-the keys "membership", "catalog:" and "unreclaimed".
+the keys "membership", "leader", "catalog:" and "unreclaimed".
 
 Format 1 has only inline data and unfragmented transactions, and no term or membership. Format 2 has no packs, no
 blobs, and only deletions that came from a restore. Format 3 does not use `kept`. Format 4 has no dedicated blob
@@ -77,6 +78,8 @@ STATE_KEY = b"state"
 MEMBERSHIP_KEY = b"membership"
 STAGING_KEY = b"staging"
 SITE_ROLE_KEY = b"standing"
+EPOCHS_KEY = b"epochs"
+LEADER_ID_KEY = b"leader"
 ORPHANED_KEY = b"dropped"
 RESTORE_TID_KEY = b"restored"
 

@@ -7,13 +7,21 @@ harm.
 
 from __future__ import annotations
 
+from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.pack import Packs
 from raftstorage.node.engine.schema import SITE_ROLE_KEY, seal, unseal
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.engine.types import Z64, ApplyResult
-from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, OID_SKIP_LEVEL, SITES_LEVEL, SOURCE_SWITCH_LEVEL
+from raftstorage.proto import (
+    EPOCHS_LEVEL,
+    LINEAGE_LEVEL,
+    MAX_SITE_ERROR_CHARS,
+    OID_SKIP_LEVEL,
+    SITES_LEVEL,
+    SOURCE_SWITCH_LEVEL,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.sites import is_backup
@@ -27,10 +35,11 @@ MAX_PROMOTION_TIME = (1 << 64) - 1
 class Sites:
     """Applies the commands that change the role of this site, and decides whether the site accepts writes."""
 
-    def __init__(self, state: EngineState, subscriptions: Subscriptions, packs: Packs) -> None:
+    def __init__(self, state: EngineState, subscriptions: Subscriptions, packs: Packs, epochs: Epochs) -> None:
         self._state = state
         self._subscriptions = subscriptions
         self._packs = packs
+        self._epochs = epochs
         #: Reads are possible only from this tid on. Copied from the site role, because every read needs it.
         self.readable_from = b""
         #: True if there is no other site. Derived from the site role, because every commit needs it.
@@ -104,7 +113,7 @@ class Sites:
         role.CopyFrom(self._state.site_role)
         outcome = ApplyResult(index, pack=self._state.pack)
         kind = request.WhichOneof("news")
-        if kind is None:
+        if kind is None or (kind == "source" and not self._state.supports_level(EPOCHS_LEVEL)):
             return ApplyResult(index, rejection="unknown site request type: this version does not support it")
         is_stale = request.following not in (b"", role.following) and (role.following or role.stopped)
         if is_stale and self._state.supports_level(LINEAGE_LEVEL):
@@ -120,8 +129,15 @@ class Sites:
             return outcome
         if kind in ("follow", "open", "stop"):
             rejection = getattr(self, f"_{kind}")(getattr(request, kind), role)
+            has_position = request.follow.HasField("position") and self._state.supports_level(EPOCHS_LEVEL)
+            if has_position:
+                rejection = rejection or self._epochs.source_rejection(request.follow.position)
             if rejection:
                 return ApplyResult(index, rejection=rejection)
+            if role.following != self._state.site_role.following:
+                self._epochs.end_epoch(changes)
+            if has_position:
+                self._epochs.adopt_source(request.follow.position, changes)
             if self._state.supports_level(LINEAGE_LEVEL):
                 role.lineage.CopyFrom(self._next_lineage(command))
                 if role.stopped or self._state.site_role.following not in (b"", role.following):
@@ -132,10 +148,17 @@ class Sites:
             role.site = ""
         elif not role.following:
             return ApplyResult(index, rejection="the cluster is not a secondary site")
+        elif kind == "source":
+            if rejection := self._epochs.source_rejection(request.source.position):
+                return ApplyResult(index, rejection=rejection)
+            self._epochs.adopt_source(request.source.position, changes)
+            if request.source.has_packs:
+                self._epochs.record_pack_steps(request.source.position.pack_steps, changes)
         elif kind == "pack":
             if not self._is_new_event(request.pack):
                 return outcome
             role.packs = request.pack.number or role.packs
+            self._epochs.record_pack_steps(request.pack.pack_steps, changes)
             outcome = self._apply_pack_event(index, request.pack, changes)
         else:
             role.complete = max(role.complete, request.reached.complete)

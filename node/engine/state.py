@@ -7,6 +7,7 @@ from typing import NamedTuple, NoReturn, cast
 from raftstorage.node.engine.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
+    LEADER_ID_KEY,
     MEMBERSHIP_KEY,
     RESTORE_TID_KEY,
     STATE_KEY,
@@ -48,6 +49,8 @@ class SharedState:
     format: int
     #: Data of the latest applied MEMBERSHIP entry, or b"" if there was none.
     membership: bytes
+    #: The random id of the latest leader, or b"" below EPOCHS_LEVEL. Maintained by `Epochs`.
+    leader_id: bytes
     #: The cluster's state of the blob tier. Maintained by the default database's `Tier`, and never modified.
     tier: pb.TierState
 
@@ -74,6 +77,8 @@ class SharedState:
                 self.store.write([("meta", STATE_KEY, state.sealed(self.format))])
         membership = self.store.get("meta", MEMBERSHIP_KEY)
         self.membership = b"" if membership is None else unseal("meta", MEMBERSHIP_KEY, membership)
+        leader_id = self.store.get("meta", LEADER_ID_KEY)
+        self.leader_id = b"" if leader_id is None else unseal("meta", LEADER_ID_KEY, leader_id)
         self.applied_index = self.staged_index = state.applied_index
         self.applied_term = self.staged_term = state.term
         self.serial_caches, self.cached_serials = {}, 0

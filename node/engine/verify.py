@@ -23,6 +23,8 @@ from raftstorage.node.engine.pack import KEEP_GARBAGE_KEY, PACK_KEY
 from raftstorage.node.engine.reader import MAX_ID, Reader
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
+    EPOCHS_KEY,
+    LEADER_ID_KEY,
     MEMBERSHIP_KEY,
     RESTORE_TID_KEY,
     SITE_ROLE_KEY,
@@ -96,8 +98,9 @@ class StateDigest:
             yield "meta", key, value
         for family, key in (("meta", MEMBERSHIP_KEY), ("packing", PACK_KEY)):
             yield family, key, self._state.store.get(family, key) or b""
-        if (sealed := self._state.store.get("meta", SITE_ROLE_KEY)) is not None:
-            yield "meta", SITE_ROLE_KEY, sealed
+        for key in (SITE_ROLE_KEY, EPOCHS_KEY, LEADER_ID_KEY):
+            if (sealed := self._state.store.get("meta", key)) is not None:
+                yield "meta", key, sealed
         if (sealed := self._state.store.get("packing", KEEP_GARBAGE_KEY)) is not None:
             yield "packing", KEEP_GARBAGE_KEY, sealed
         if self._state.restore_tid:

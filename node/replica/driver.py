@@ -23,6 +23,7 @@ from raftstorage.node.engine.addressing import (
     split_joint_commit,
 )
 from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.epochs import LEADER_ID_BYTES
 from raftstorage.node.engine.kv import KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.core import RaftCore
@@ -44,6 +45,8 @@ from raftstorage.node.replica.apply import Applier
 from raftstorage.node.replica.log_writer import DurableLog, Fatal, LogWriter, WriterFactory, reject_snapshot
 from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.node.replica.waiters import LeadershipLost, ReadWaiters, RoleWaiters, wait_with_timeout
+from raftstorage.proto import EPOCHS_LEVEL
+from raftstorage.proto.storage_pb2 import Command
 
 __all__ = ["Driver", "LeadershipLost"]
 
@@ -71,7 +74,7 @@ class Driver(DriverView):
             and restarts the log after it. Called in the log writer's thread.
         tick_seconds: The length of a Raft tick.
         fatal: Terminates the process. It may be called in the log writer's thread.
-        rng: Randomness for election timeouts and ReadIndex request ids.
+        rng: Randomness for election timeouts, ReadIndex request ids and leader ids.
         observer: Receives measurements for metrics.
         writer: Creates the log writer. The simulator replaces this and the next two arguments.
         in_thread: Runs a slow function off the event loop.
@@ -108,12 +111,13 @@ class Driver(DriverView):
         self.in_thread = in_thread
         self._clock = clock
         self._applier = Applier(databases, clock)
-        rng = rng or random.Random()
+        self._rng = rng = rng or random.Random()
         self._core = RaftCore(config, wal, wal.hard_state, databases.applied_index, rng, membership)
         self._activate_snapshot = activate_snapshot or reject_snapshot
         self._flush_lock = asyncio.Lock()
         self._installing: tuple[KeyValueStore, asyncio.Future[KeyValueStore]] | None = None
         self._ready_term = 0
+        self._leader_id_term = 0  # the latest term in which this node has proposed a leader id
         self.pending_io = PendingIO()
         self._pump_scheduled = False
         self._pumping = False
@@ -193,6 +197,16 @@ class Driver(DriverView):
         """Append several commands as consecutive entries, and return the index of the first. See `propose`."""
         if not self._running:
             raise NotLeader("the node is stopping")
+        if self._needs_leader_id():
+            self._append([Command(leader_id=self._rng.randbytes(LEADER_ID_BYTES)).SerializeToString()])
+            self._leader_id_term = self._core.term
+        return self._append(data)
+
+    def _needs_leader_id(self) -> bool:
+        """Return whether a random id must precede the next command. Terms repeat after a rollback; ids do not."""
+        return self._leader_id_term != self._core.term and self.membership.level >= EPOCHS_LEVEL
+
+    def _append(self, data: Sequence[bytes]) -> int:
         index = self._core.propose(data)
         self.pending_io.record_proposed(index, data)
         self._notify_proposed(index, data)
@@ -230,7 +244,7 @@ class Driver(DriverView):
             return None
         if not (self._running and applier.ready and applier.may_write and self._writer.can_write_inline):
             return None
-        entry = self._core.next_single_node_entry(data)
+        entry = None if self._needs_leader_id() else self._core.next_single_node_entry(data)
         if entry is None:
             return None
         self._pumping = True

@@ -304,6 +304,8 @@ class ReadBarriers:
         """Respond with this node's last tid. The client then expects its invalidations without delay."""
         responder.session.idle_messages, responder.session.defers_invalidations = 0, False
         read_point = pb.ReadPoint(last_tid=self._driver.engine.last_tid)
+        if responder.request.with_position:
+            read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
         if responder.request.all_databases:
             databases = self._driver.databases
             for row in readable_rows(databases.catalog, responder.session.caller):

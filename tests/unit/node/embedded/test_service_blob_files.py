@@ -20,7 +20,7 @@ from raftstorage.node.datadir.startup import DurableState, open_durable_state
 from raftstorage.node.engine.blob_files import SUFFIX, LinkedBlobFiles
 from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.schema import BLOB_FILES_FORMAT, STATE_KEY, read_state
+from raftstorage.node.engine.schema import EPOCHS_FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.types import EngineError
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
@@ -109,7 +109,7 @@ def test_each_crash_leaves_all_or_nothing(
                 assert wal.first_index() > wal.last_index() == durable.databases.durable_index, (
                     "the log must not retain entries that no follower needs"
                 )
-                assert read_state(engine.state.store.get("meta", STATE_KEY) or b"")[1] == BLOB_FILES_FORMAT
+                assert read_state(engine.state.store.get("meta", STATE_KEY) or b"")[1] == EPOCHS_FORMAT
             else:
                 durable.databases.linked_files.schedule_cleanup()  # otherwise this happens with the first blob
             assert durable.databases.reclaimer.has_reclaimable_space

@@ -1,0 +1,86 @@
+"""Reads from clusters and backups what `proto.epochs.compare` needs: positions, and single transactions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.segment import Revision
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Ancestry, Position, Presence, compare
+
+
+def read_position(cluster: Cluster) -> Position:
+    """Return the position that includes every commit and pack before this call. See `Cluster.read_point`."""
+    call = Call("read_barrier", pb.ReadBarrier(with_position=True))
+    point = cluster.read(call, leader_first=True).read_point
+    return Position.from_message(point.position)._replace(last_tid=point.last_tid)
+
+
+def find_in_cluster(cluster: Cluster, tid: bytes) -> Presence:
+    """Look up a transaction that is not later than the cluster's last."""
+    return _find_in_page(next(transaction_pages(cluster, tid, tid, tid, only_oids=True)), tid)
+
+
+def find_in_backup(archive: Archive, tid: bytes) -> Presence:
+    """Look up a transaction in a backup. A prune counts as a pack."""
+    parts = [part for part in archive.manifest.parts if part.after < tid <= part.last]
+    if any(archive.segment(part).find_header(tid) for part in parts):
+        return Presence.FOUND
+    return Presence.PACKED if parts and all(part.whole_from >= tid for part in parts) else Presence.MISSING
+
+
+def find_in_both(archive: Archive, cluster: Cluster, tid: bytes) -> Presence:
+    """Look up a transaction in a backup and in a cluster that may be another database, and compare its records.
+
+    Only the cluster's first page of records is compared, which bounds the memory.
+    """
+    page = next(transaction_pages(cluster, tid, tid, tid))
+    found = {_find_in_page(page, tid), find_in_backup(archive, tid)}
+    if found != {Presence.FOUND}:
+        return Presence.MISSING if Presence.MISSING in found else Presence.PACKED
+    parts = (part for part in archive.manifest.parts if part.after < tid <= part.last)
+    part = min(parts, key=lambda part: part.whole_from)
+    stored = {record.oid: record.data for each in page.transactions for record in each.records}
+    is_stored_complete = page.packed < tid and not page.more and page.transactions[0].status != b"p"
+    is_saved_complete, saved, equal = part.whole_from < tid, 0, 0
+    for item in archive.segment(part).items(tid, tid):
+        if isinstance(item, Revision):
+            if stored.get(item.oid) not in (None, item.data or b""):
+                return Presence.MISSING
+            saved, equal = saved + 1, equal + (item.oid in stored)
+    if (is_stored_complete and equal < saved) or (is_saved_complete and equal < len(stored)):
+        return Presence.MISSING
+    return Presence.FOUND if equal or not (saved or stored) else Presence.PACKED
+
+
+def compare_restore_point(archive: Archive, point: bytes, cluster: Cluster) -> Ancestry:
+    """Decide whether the cluster once had the state that the backup restores at `point`.
+
+    Later contents of the backup do not matter. The result is ASSUMED only for a backup of this very timeline that
+    has no position.
+    """
+    return compare(
+        archive.manifest.position.at(archive.last_transaction(point)),
+        read_position(cluster),
+        partial(find_in_both, archive, cluster),
+        is_same_timeline=archive.manifest.history == cluster.history,
+    )
+
+
+def timeline_ids(cluster: Cluster) -> set[str]:
+    """Return the timeline ids that a backup of this database, from any of its sites, can have."""
+    return {cluster.history, cluster.site.role.history, *cluster.site.names} - {""}
+
+
+def is_backup_of(archive: Archive, cluster: Cluster) -> bool:
+    """Return whether the backup was made of this database, at any site. The two may have diverged since."""
+    return not timeline_ids(cluster).isdisjoint({archive.manifest.history, archive.manifest.origin})
+
+
+def _find_in_page(page: pb.Transactions, tid: bytes) -> Presence:
+    if any(each.tid == tid for each in page.transactions):
+        return Presence.FOUND
+    return Presence.PACKED if page.packed >= tid else Presence.MISSING
