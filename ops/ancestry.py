@@ -7,7 +7,7 @@ from functools import partial
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.storage.snapshot_reader import transaction_pages
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Ancestry, Position, Presence, compare
 
@@ -21,7 +21,7 @@ def read_position(cluster: Cluster) -> Position:
 
 def find_in_cluster(cluster: Cluster, tid: bytes) -> Presence:
     """Look up a transaction that is not later than the cluster's last."""
-    return _find_in_page(next(transaction_pages(cluster, tid, tid, tid, only_oids=True)), tid)
+    return _find_in_page(_read_first_page(cluster, tid, only_oids=True), tid)
 
 
 def find_in_backup(archive: Archive, tid: bytes) -> Presence:
@@ -37,7 +37,7 @@ def find_in_both(archive: Archive, cluster: Cluster, tid: bytes) -> Presence:
 
     Only the cluster's first page of records is compared, which bounds the memory.
     """
-    page = next(transaction_pages(cluster, tid, tid, tid))
+    page = _read_first_page(cluster, tid, only_oids=False)
     found = {_find_in_page(page, tid), find_in_backup(archive, tid)}
     if found != {Presence.FOUND}:
         return Presence.MISSING if Presence.MISSING in found else Presence.PACKED
@@ -78,6 +78,10 @@ def timeline_ids(cluster: Cluster) -> set[str]:
 def is_backup_of(archive: Archive, cluster: Cluster) -> bool:
     """Return whether the backup was made of this database, at any site. The two may have diverged since."""
     return not timeline_ids(cluster).isdisjoint({archive.manifest.history, archive.manifest.origin})
+
+
+def _read_first_page(cluster: Cluster, tid: bytes, *, only_oids: bool) -> pb.Transactions:
+    return next(TransactionReader(cluster, tid, on_pack="continue").pages(tid, tid, only_oids=only_oids))
 
 
 def _find_in_page(page: pb.Transactions, tid: bytes) -> Presence:

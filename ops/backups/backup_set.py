@@ -18,6 +18,8 @@ from typing import NamedTuple, TypeAlias
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, parse_point
 from raftstorage.client.backup.stores import BackupError, Store
+from raftstorage.client.cluster import Cluster
+from raftstorage.ops.ancestry import is_backup_of
 from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -133,6 +135,12 @@ class BackupSet:
             ids = ", ".join(each.id for each in named)
             raise ValueError(f"several databases in {self.store.name} were named {name!r}: give an id ({ids})")
         return self.archive(named[0].id)
+
+    def find_database(self, cluster: Cluster) -> Archive | None:
+        """Return the backup of an open database, or None. Its name and id may differ from those in the set."""
+        archives = (self.archive(each) for each in ["", *self.list_ids()])
+        found = (each for each in archives if is_backup_of(each, cluster))
+        return max(found, key=lambda each: each.manifest.last, default=None)
 
     def added_since(self, cut: Cut) -> list[Member]:
         """Return the databases that are in no cut yet, because the runs that saved them did not complete."""
