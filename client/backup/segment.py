@@ -420,6 +420,11 @@ class Segment:
                 IndexEntry._make, _INDEX_ENTRY.iter_unpack(self._decompress(self._store.read(self.name, at, size)))
             )
 
+    def highest_oid(self) -> bytes:
+        """Return the highest oid in the segment, or Z64 if it has no records."""
+        blocks = self.directory["objects"]
+        return self._read_cached(*blocks[-1][1:])[-_INDEX_ENTRY.size :][:8] if blocks else Z64
+
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the SHA-256 and size of each blob, sorted by SHA-256."""
         for _, at, size in self.directory["blobs"]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import shutil
 import tempfile
@@ -16,15 +17,21 @@ from typing import IO, Any, NamedTuple
 from raftstorage.client.backup.manifest import Archive, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.zodb import TransactionRecord
+from raftstorage.proto import OID_SKIP_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import sync_directory
+
+log = logging.getLogger(__name__)
 
 #: The lock file that a running restore holds in its work directory.
 LOCK = "raftstorage-restore.lock"
@@ -72,6 +79,36 @@ def restore_transactions(
     progress = on_progress and (lambda count, done: on_progress(count, done + source.blob_bytes))
     with zodb_errors():
         restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
+        skip_issued_oids(archive, target)
+
+
+def skip_issued_oids(archive: Archive, target: Cluster) -> None:
+    """Keep `target` from issuing the oids of objects that were created after the restored point in time.
+
+    Other databases, and later points in the backup, can still refer to those objects.
+    """
+    if not archive.exists:
+        return
+    highest = Z64
+    for part in archive.manifest.parts:
+        with suppress(BackupError):  # a corrupt segment that this restore does not need must not stop it
+            highest = max(highest, archive.segment(part).highest_oid())
+    request = pb.AllocateOids(count=1, min_oid=skip_oids(int.from_bytes(highest) + 1, os.urandom(16)))
+    problem = "a node of the cluster is too old"
+    if target.supports_level(OID_SKIP_LEVEL):
+        try:
+            target.call_leader(Call("allocate_oids", request))
+            return
+        except RequestRefused as refused:
+            if refused.reason != pb.INVALID:
+                raise
+            problem = str(refused)
+    log.warning(
+        "warning: %s may reuse the ids of objects that were created after the restored time (%s). References to "
+        "them from other databases would then lead to unrelated objects",
+        target.location,
+        problem,
+    )
 
 
 @contextmanager

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
@@ -18,6 +19,8 @@ from raftstorage.client.locks import FileLock
 from raftstorage.ops.backups.restore import LOCK, WORK_PREFIX, restore_into
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
+
+from tests.unit.ops.backups.runs import run_cli
 
 CONTENT = b"picture" * 300_000
 
@@ -138,3 +141,19 @@ def test_work_directory_of_another_restore(backup, target):
     (work / LOCK).touch()  # what a killed restore leaves
     run("restore", backup, "--dir", target)
     assert_restored(target)
+
+
+def test_a_restored_database_reissues_no_oid_of_the_backup_or_of_another_restore(db_address, tmp_path):
+    def create_object(location):
+        with open_database(location) as db:
+            with db.transaction() as connection:
+                created = connection.root()["new"] = PersistentMapping()
+            return int.from_bytes(created._p_oid), db.storage.lastTransaction().hex()
+
+    (_, point), (later, _) = create_object(db_address), create_object(db_address)
+    run_cli(0, "backup", tmp_path / "backup", "--from", db_address)
+    oids = set()
+    for name in ("first", "second"):
+        run_cli(0, "restore", tmp_path / "backup", "--at", point, "--dir", tmp_path / name)
+        oids.add(create_object(f"embedded:{tmp_path / name}")[0])
+    assert len(oids) == 2 and min(oids) > later + (1 << 32)
