@@ -408,8 +408,8 @@ def _check_cluster_marker(
     marker = base / TIMELINE_MARKER
     if recorded != cluster_id and not (marker.exists() and marker.read_text().strip() in timelines):
         raise WrongCluster(
-            f"the blob directory {base} holds blobs of cluster {recorded}, not of {cluster_id}: use an "
-            "empty directory"
+            f"the blob directory {base} holds blobs of another database (id {recorded}, not {cluster_id}). A "
+            "restored or re-created database has a new id: configure a new directory, and leave this one as it is"
         )
 
 

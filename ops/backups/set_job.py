@@ -212,9 +212,11 @@ class BackupSetJob(ExitStack):
                 database.error = error
         directories = {each.directory for each in self._databases.values()}
         previous = self._cut or self._backups.latest_cut()
+        names = {status.name for status in statuses}
         return [
-            f"the database {each.name} was dropped. Its backup stays in {self._backups.location(each.id)}, and is "
-            "no longer pruned"
+            f"the database {'that was formerly named ' if each.name in names else ''}{each.name} was dropped. Its "
+            f"backup stays in {self._backups.location(each.id)}, and is no longer pruned. Delete that location "
+            "when you no longer need it"
             for each in (previous.databases if previous and None not in directories else ())
             if each.id not in directories
         ]

@@ -127,7 +127,7 @@ def test_other_open_errors_are_raised_until_they_are_fixed(
     start(cluster)
     wait_for(lambda: storage._opener._error, "the refusal")
     for _ in range(9):
-        with pytest.raises(WrongCluster, match="holds blobs of cluster another") as raised:
+        with pytest.raises(WrongCluster, match=r"holds blobs of another database \(id another,") as raised:
             storage.load(OID)
     assert len(raised.traceback) < 9  # the traceback does not grow with each call
     assert not storage.is_connected()
