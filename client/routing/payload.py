@@ -242,7 +242,7 @@ class Parts(Sequence[bytes]):
         self.extra_timeout = sum(sizes) / SLOW_NODE_BYTES_PER_SECOND + objects / SLOW_NODE_OBJECTS_PER_SECOND
 
     def __len__(self) -> int:
-        return len(self._contents)
+        return len(self.sizes)
 
     @overload
     def __getitem__(self, number: int) -> bytes: ...
@@ -250,7 +250,10 @@ class Parts(Sequence[bytes]):
     def __getitem__(self, number: slice) -> Sequence[bytes]: ...
     def __getitem__(self, number: int | slice) -> bytes | Sequence[bytes]:
         if isinstance(number, slice):
-            return Parts(self._contents[number], self.sizes[number])
+            return [self._serialize(each) for each in range(len(self))[number]]
+        return self._serialize(number)
+
+    def _serialize(self, number: int) -> bytes:
         transaction = pb.Transaction()
         self._contents[number].add_to(transaction)
         return transaction.SerializeToString()
@@ -260,6 +263,41 @@ class Parts(Sequence[bytes]):
 
 
 NO_PARTS = Parts((), ())
+
+
+class SpooledParts(Parts):
+    """Parts that are serialized into a temporary file as records are added, so that no record stays in memory.
+
+    An oid may be added only once. Call `flush` before sending the parts.
+    """
+
+    sizes: list[int]
+
+    def __init__(self) -> None:
+        super().__init__((), [])
+        self._spool = Spool()
+        self._offsets: list[int] = []
+        self._buffer: list[Record] = []
+        self._buffered_bytes = 0
+
+    def add(self, record: Record) -> None:
+        self._buffer.append(record)
+        self._buffered_bytes += len(record.data) + record.overhead_bytes
+        if self._buffered_bytes >= _BUFFER_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Turn the buffered records into parts."""
+        record_sizes = ((len(record.data), record.overhead_bytes) for record in self._buffer)
+        parts = Parts(*_split(self._buffer, record_sizes, {}, MAX_PART_BYTES))
+        for part in parts:
+            self._offsets.append(self._spool.append(part))
+            self.sizes.append(len(part))
+        self.extra_timeout += parts.extra_timeout
+        self._buffer, self._buffered_bytes = [], 0
+
+    def _serialize(self, number: int) -> bytes:
+        return self._spool.read(self._offsets[number], self.sizes[number])
 
 
 class LargeBody(NamedTuple):

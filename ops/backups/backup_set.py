@@ -148,18 +148,20 @@ class BackupSet:
         manifests = ((each, self.archive(each.id).manifest) for each in added)
         return [each for each, saved in manifests if max(saved.database_time, saved.complete_until) >= cut.time]
 
-    def resolve(self, at: str | bytes | datetime | None) -> list[RestorePoint]:
+    def resolve(self, at: str | bytes | datetime | None, only: Sequence[str] = ()) -> list[RestorePoint]:
         """Return the state of each database at a point in time, the default database first.
 
         The databases and their names are those of the first cut from that time on. `at` is as for
         `Archive.resolve_point`. Raises NoSuchMoment if any database cannot be restored to that point, or if `at`
         is None and the latest state may have split transactions. For an explicit time, that is only a warning.
+        `only` limits the result to the backups at these locations.
         """
         latest = cut = self.require_latest_cut()
         requested = MAX_TID if at is None else self._check_not_future(latest, at)
         for older in self.cuts.read_all():
             if timestamp_tid(older.time) < requested:
-                self._warn_of_dropped(older, cut)
+                if not only:
+                    self._warn_of_dropped(older, cut)
                 break
             if requested <= older.split_after:
                 cut = older
@@ -167,6 +169,8 @@ class BackupSet:
             _report_split(cut, is_accepted=at is not None)
         found = []
         for entry in self._available_entries(cut, latest):
+            if only and self.location(entry.id) not in only:
+                continue
             archive = self.archive(entry.id)
             if not archive.manifest.number:
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")

@@ -95,7 +95,7 @@ def thin_items(
     dropped, deletions = ExternalSorter(16), ExternalSorter(8)
     # Include the preceding segment: its final pack events are later than the state that it restores, so they take
     # effect in this segment.
-    garbage = _collected_objects(archive, [*map(Slice.of, earlier[-1:]), *slices], point)
+    garbage = collected_objects(archive, [*map(Slice.of, earlier[-1:]), *slices], point)
     garbage_oid, pack_tid = next(garbage, (b"", Z64))
 
     def delete_if_earlier(oid: bytes) -> None:
@@ -105,7 +105,7 @@ def thin_items(
             deletions.add(oid)
             deletions.spill_if_full()
 
-    for oid, entries in _entries_by_object(archive, slices, point):
+    for oid, entries in entries_by_object(archive, slices, point):
         while garbage_oid and garbage_oid < oid:
             delete_if_earlier(garbage_oid)
             garbage_oid, pack_tid = next(garbage, (b"", Z64))
@@ -166,13 +166,15 @@ def _filter_items(
     yield from items
 
 
-def _collected_objects(archive: Archive, slices: Sequence[Slice], point: bytes) -> Iterator[tuple[bytes, bytes]]:
+def collected_objects(
+    archive: Archive, slices: Sequence[Slice], point: bytes, *, includes_final_packs: bool = True
+) -> Iterator[tuple[bytes, bytes]]:
     """Yield the oid and pack tid of each object that a pack had collected by `point`, sorted by oid.
 
     An object counts as collected from the time when the pack ran, not from the time that it packed to. Earlier
     points in time keep the object, in case the pack removed something that was still needed. A pack event that
     follows the last transaction up to `point` may have happened after `point`, so it is included only if it is at
-    the end of the backup.
+    the end of the backup, and `includes_final_packs` is true.
     """
     collected = ExternalSorter(16)
     events: list[PackEvent] = []
@@ -197,13 +199,13 @@ def _collected_objects(archive: Archive, slices: Sequence[Slice], point: bytes) 
                 break
             apply_events()
     else:
-        if slices[-1].last == archive.manifest.last:
+        if includes_final_packs and slices[-1].last == archive.manifest.last:
             apply_events()
     for oid, entries in groupby(collected, key=lambda entry: entry[:8]):
         yield oid, max(entries)[8:]
 
 
-def _entries_by_object(
+def entries_by_object(
     archive: Archive, slices: Sequence[Slice], point: bytes
 ) -> Iterator[tuple[bytes, Iterator[IndexEntry]]]:
     """Yield each oid with its revisions up to `point`, oldest first."""
@@ -217,7 +219,7 @@ def _entries_by_object(
 
 def estimate_thinned_bytes(archive: Archive, slices: Sequence[Slice], point: bytes) -> int:
     """Estimate the size of `slices` after thinning, from the number of objects and the average record size."""
-    objects = sum(1 for _ in _entries_by_object(archive, slices, point))
+    objects = sum(1 for _ in entries_by_object(archive, slices, point))
     records = sum(each.part.records for each in slices)
     return sum(each.part.size for each in slices) * objects // max(records, 1)
 
@@ -271,7 +273,7 @@ def _write_shortcut(archive: Archive) -> None:
     unthinned = [each for each in slices if not each.part.thinned]
     total = sum(part.records for part in chain)
     waste = 0
-    for _, entries in _entries_by_object(archive, unthinned, packed):
+    for _, entries in entries_by_object(archive, unthinned, packed):
         deleted = [place.deleted for place in entries]
         waste += len(deleted) - 1 + deleted[-1]
     if total > MAX_READ_AMPLIFICATION * (total - waste):
