@@ -38,10 +38,11 @@ from transaction.interfaces import TransientError
 from ..zodb import POSException
 from .change_feed import ChangeFeed
 from .connection import Connection, Root
-from .database import Database, RetryPolicy
+from .database import Database
 from .database import open as open_database
 from .error_context import format_object
 from .load_guard import LoadGuard
+from .retries import RetryPolicy
 from .strict import guard_thread_transaction
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ import pytest
 from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
 from raftstorage.client.errors import ClientDisconnected, StorageBusy
-from raftstorage.client.objects.database import RetryPolicy
 from raftstorage.client.objects.mvcc import MAX_FRUITLESS_WAITS, FairnessBackoff
+from raftstorage.client.objects.retries import RetryPolicy
 
 
 def collect_delays(
