@@ -10,10 +10,11 @@ from ..zodb import POSException, blob
 from .aio import AsyncConnection, AsyncDatabase, open_async
 from .change_feed import Change, ChangeFeed, ChangesLost
 from .connection import Connection
-from .database import Database, open  # noqa: A004
+from .database import Database
 from .error_context import CannotBeStored
 from .history import Committed
 from .load_guard import NotLoaded
+from .opening import open  # noqa: A004
 from .revert_plan import RevertRefused
 from .strict import UntrackedChange
 

@@ -39,9 +39,9 @@ from ..zodb import POSException
 from .change_feed import ChangeFeed
 from .connection import Connection, Root
 from .database import Database
-from .database import open as open_database
 from .error_context import format_object
 from .load_guard import LoadGuard
+from .opening import open as open_database
 from .retries import RetryPolicy
 from .strict import guard_thread_transaction
 

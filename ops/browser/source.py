@@ -20,7 +20,7 @@ from typing import Any
 from raftstorage.client.backup.storage import SCHEME
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost, ReachabilityGraph
-from raftstorage.client.objects.database import MEMORY_LOCATION, open_storage
+from raftstorage.client.objects.opening import MEMORY_LOCATION, open_storage
 from raftstorage.client.objects.record_kinds import is_index_record
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.inspection.log import MAX_TID, TransactionFilter, latest_transactions, revisions_of

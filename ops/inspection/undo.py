@@ -8,7 +8,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.objects.classes import ClassResolver
-from raftstorage.client.objects.database import DEFAULT_CACHE_OBJECTS, Database
+from raftstorage.client.objects.database import Database
+from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.undo import UndoError
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto.util.text import format_count

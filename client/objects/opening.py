@@ -1,0 +1,163 @@
+"""`open`, and the locations that it accepts."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterable, MutableMapping
+from functools import partial
+from typing import Any, Never
+
+from ..config.option_validation import validate_options
+from ..config.options import parse_boolean
+from .classes import ClassResolver, Renames
+from .database import Database
+
+DEFAULT_CACHE_OBJECTS = 10_000
+#: Default for storages that `open` creates: a new transaction sees everything that any process has committed.
+DEFAULT_CONSISTENCY = "latest"
+
+#: The environment variable that sets the default of `strict`.
+STRICT_VARIABLE = "RAFTSTORAGE_STRICT"
+#: The location that opens a new, empty in-memory database.
+MEMORY_LOCATION = "memory:"
+
+#: Hint for callers who meant the built-in `open` but shadowed it with `from raftstorage.client import open`.
+BUILTIN_OPEN_HINT = (
+    "To open a file, use `pathlib.Path(...).open()`, or stop shadowing the built-in: `import "
+    "raftstorage.client` and call `raftstorage.client.open` for databases"
+)
+BUILTIN_OPEN_OPTIONS = frozenset({"mode", "buffering", "encoding", "errors", "newline", "closefd", "opener"})
+
+
+def open(  # noqa: A001
+    place: Any,
+    *python: Never,
+    cache_objects: int = DEFAULT_CACHE_OBJECTS,
+    cache_bytes: int = 0,
+    pool_size: int = 7,
+    renamed: Renames | None = None,
+    allowed: Iterable[str] | None = None,
+    database_name: str = "unnamed",
+    databases: MutableMapping[str, Database] | None = None,
+    strict: bool | None = None,
+    **options: Any,
+) -> Database:
+    """Open a database.
+
+    After a fork, the child process reopens the database on first use, unless `place` is a storage object.
+
+    Args:
+        place: The location of the database, or any open ZODB storage. A location is "embedded:DIR",
+            "raftstorage://host:port,host:port/NAME?options" (NAME is optional, and selects a named database),
+            "memory:" (a new, empty in-memory database) or "backup:LOCATION?at=TIME" (a read-only view of a
+            backup).
+        cache_objects: The number of objects that each connection keeps loaded.
+        cache_bytes: The total size of the objects that each connection keeps loaded, or 0 for no size limit.
+        pool_size: The number of idle connections to keep, together with their loaded objects.
+        renamed: New names of moved classes and modules, such as `{"old.module.Name": "new.module.Name",
+            "old.module": "new.module"}`, or a function that maps `(module, name)` to the new pair.
+        allowed: The packages, modules and classes that records may import. Objects of any other class load as
+            broken objects. By default everything is allowed.
+        database_name: The name of this database in cross-database references.
+        databases: A mapping that is shared by all databases that refer to each other.
+        strict: For tests. Untracked changes, such as appending to a plain list in an object, make the commit fail
+            with UntrackedChange, and objects cannot be used after their transaction. Defaults to the environment
+            variable RAFTSTORAGE_STRICT.
+        **options: Arguments for `ClientStorage`; `consistency` defaults to "latest" here. Parameters in a URI take
+            precedence. Options are not accepted with a storage object or a backup. An in-memory database ignores
+            them, and always supports blobs.
+
+    Returns:
+        The open database. Call its `close` method, or use it in a `with` block.
+
+    Raises:
+        TypeError: `place` is neither a string nor a storage, or an option is unknown or does not apply.
+        ValueError: The location or an option has an invalid value.
+    """
+    if python or not BUILTIN_OPEN_OPTIONS.isdisjoint(options):
+        raise TypeError(f"this `open` opens databases, not files. {BUILTIN_OPEN_HINT}")
+    validate_options(locals())  # the storage validates `options`
+    classes = ClassResolver(renamed, allowed)
+    again = None
+    if isinstance(place, str):
+        storage = open_storage(place, options)
+        again = None if place == MEMORY_LOCATION else partial(open_storage, place, options)
+    elif options:
+        raise TypeError(
+            f"{', '.join(options)}: storage options cannot be used with a storage that is already open"
+        )
+    elif not hasattr(place, "loadBefore"):
+        raise TypeError(
+            f'expected "embedded:DIR", "raftstorage://..." or a storage, not {place!r}. {BUILTIN_OPEN_HINT}'
+        )
+    else:
+        storage = place
+    try:
+        return Database(
+            storage,
+            classes=classes,
+            cache_objects=cache_objects,
+            cache_bytes=cache_bytes,
+            pool_size=pool_size,
+            database_name=database_name,
+            databases={} if databases is None else databases,
+            strict=_is_strict_by_default() if strict is None else strict,
+            again=again,
+        )
+    except BaseException:
+        if storage is not place:
+            storage.close()
+        raise
+
+
+def _is_strict_by_default() -> bool:
+    value = os.environ.get(STRICT_VARIABLE)
+    try:
+        return value is not None and parse_boolean(value)
+    except ValueError as error:
+        raise ValueError(f"{STRICT_VARIABLE}: {error}") from None
+
+
+def open_storage(location: str, options: dict[str, Any]) -> Any:
+    """Open the storage for a location string, in any of the forms that `open` accepts."""
+    if location.startswith(MEMORY_LOCATION):
+        from ..memory import MemoryStorage
+        from ..storage import ClientStorage
+
+        if location != MEMORY_LOCATION:
+            raise ValueError(
+                f"invalid location {location!r}: use exactly {MEMORY_LOCATION!r}, which creates "
+                "a new database each time"
+            )
+        if options:  # accepted so that tests can pass the same options as the application does for its cluster
+            inspect.signature(ClientStorage).bind_partial(location, **options)
+            validate_options(options, all_ignored=True)
+            if options.get("read_only"):
+                raise ValueError(
+                    f"cannot open {location!r} with read_only: a new in-memory database would stay empty"
+                )
+        return MemoryStorage()
+    if location.startswith(("raftstorage://", "raftstorage+embedded://")):
+        from ..config.uri import resolve_cluster, resolve_embedded
+
+        make, unknown = (resolve_cluster if location.startswith("raftstorage://") else resolve_embedded)(
+            location, **{"consistency": DEFAULT_CONSISTENCY, **options}
+        )
+        if unknown:
+            raise ValueError(f"{location}: unknown URI parameters: {', '.join(unknown)}")
+        return make()
+    if location.startswith("backup:"):
+        from raftstorage.client.backup.storage import open_backup
+
+        if options:
+            raise TypeError(f"{', '.join(options)}: storage options cannot be used with a backup")
+        return open_backup(location)
+    if ":" not in location:
+        raise ValueError(
+            f"{location!r} is not a database location. For a database in that directory, use "
+            f'"embedded:{location}". {BUILTIN_OPEN_HINT}'
+        )
+    from ..storage import ClientStorage
+
+    return ClientStorage(location, **{"consistency": DEFAULT_CONSISTENCY, **options})
