@@ -8,8 +8,8 @@ from collections.abc import Iterable, MutableMapping
 from functools import partial
 from typing import Any, Never
 
-from ..config.option_validation import validate_options
 from ..config.options import parse_boolean
+from ..storage.option_validation import validate_options
 from .classes import ClassResolver, Renames
 from .database import Database
 

@@ -32,7 +32,6 @@ from ..cache import DEFAULT_BYTES, RecordCache
 from ..cluster import Call, Cluster
 from ..cluster.addresses import normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
-from ..config.option_validation import MAX_TIMEOUT_SECONDS, validate_options
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
 from .blobs import BlobTransfer, directory_opener
 from .commit import Committer
@@ -50,6 +49,7 @@ from .load import MAX_TID, Loader
 from .multidb import LIST_REFERENCE_OPCODES, mark_referenced_databases
 from .notifier import Notifier
 from .oids import OidAllocator
+from .option_validation import MAX_TIMEOUT_SECONDS, validate_options
 from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS

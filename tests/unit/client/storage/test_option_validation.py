@@ -7,7 +7,7 @@ import pytest
 import ZODB.config
 from raftstorage import client
 from raftstorage.client import ClientStorage
-from raftstorage.client.config import option_validation
+from raftstorage.client.storage import option_validation
 
 INVALID = [
     *(
