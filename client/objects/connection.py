@@ -23,9 +23,9 @@ from transaction.interfaces import ISynchronizer, TransientError
 from zope.interface import implementer
 
 from ..zodb import POSException, blob
+from ..zodb.blob_updates import set_committed_file
 from . import export as export_module
 from . import revert as revert_module
-from .blob_updates import set_committed_file
 from .btrees import defer_load_error, is_interior_node
 from .error_context import add_route_note, foreign_object_error, format_error, format_object
 from .index_state_table import IndexStateTable
