@@ -13,6 +13,7 @@ from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import Z64, next_tid
 
 from ..objects.classes import ClassResolver
+from ..storage.features import StorageFeatures
 from ..zodb import Broken, POSException
 
 #: An upper bound for all tids.
@@ -21,14 +22,13 @@ MAX_TID = b"\x7f" + b"\xff" * 7
 
 def iter_records(storage: Any, start: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield (oid, record) for every current object in oid order, beginning at oid `start`."""
-    own = storage.new_instance() if hasattr(storage, "poll_invalidations") else storage
+    features = StorageFeatures.detect(storage)
+    own = storage.new_instance() if features.has_native_mvcc else storage
     try:
         if own is not storage:
             own.sync()
             own.poll_invalidations()
-        yield from (_iter_with_iternext if hasattr(own, "record_iternext") else _iter_from_transactions)(
-            own, start
-        )
+        yield from (_iter_with_iternext if features.has_record_iternext else _iter_from_transactions)(own, start)
     finally:
         if own is not storage:
             own.release()

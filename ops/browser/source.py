@@ -22,6 +22,7 @@ from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost, ReachabilityGraph
 from raftstorage.client.objects.opening import MEMORY_LOCATION, open_storage
 from raftstorage.client.objects.record_kinds import is_index_record
+from raftstorage.client.storage.features import StorageFeatures
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.inspection.log import MAX_TID, TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
@@ -80,6 +81,7 @@ class Source:
 
     def __init__(self, storage: Any) -> None:
         self.storage = storage
+        self._features = StorageFeatures.detect(storage)
         self.name: str = storage.getName()
         self._cache: OrderedDict[tuple[bytes, bytes], tuple[RecordSummary, int]] = OrderedDict()
         self._cached_bytes = 0
@@ -87,7 +89,7 @@ class Source:
 
     def latest_tid(self) -> bytes:
         """Return the tid of the latest transaction."""
-        if hasattr(self.storage, "sync"):
+        if self._features.has_sync:
             self.storage.sync()
         last: bytes = self.storage.lastTransaction()
         return last
@@ -129,7 +131,7 @@ class Source:
 
     def prefetch(self, references: Iterable[Reference], at: bytes) -> None:
         """Prefetch the referenced objects, if the storage supports prefetching."""
-        if hasattr(self.storage, "prefetch"):
+        if self._features.has_prefetch:
             oids = (bytes.fromhex(each.oid) for each in references if not each.database)
             self.storage.prefetch(oids, next_tid(at))
 
