@@ -1,4 +1,4 @@
-"""CommandError, and checks that a command's optional dependencies are installed."""
+"""The errors of commands, and checks that a command's optional dependencies are installed."""
 
 from __future__ import annotations
 
@@ -19,6 +19,10 @@ class CommandError(Exception):
     def __init__(self, message: str, exit_code: int = 1) -> None:
         super().__init__(message)
         self.exit_code = exit_code
+
+
+class ClusterError(Exception):
+    """A local cluster or one of its nodes failed to start, stop or respond."""
 
 
 def require_extras(what: str, *names: str) -> None:

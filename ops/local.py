@@ -29,6 +29,7 @@ from typing import IO, TYPE_CHECKING, Protocol, Self, overload
 from raftstorage.node.diagnostics.status import has_quorum, leader_of
 from raftstorage.ops.admin.status import StatusClient
 from raftstorage.ops.child import PARENT_VARIABLE
+from raftstorage.ops.errors import ClusterError as ClusterError
 from raftstorage.ops.errors import require_cryptography
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.node_settings import variable_name
@@ -156,10 +157,6 @@ def free_ports(count: int) -> list[int]:
         if len(ports) == count:
             return ports
     raise OSError("no free ports on the loopback interface")
-
-
-class ClusterError(Exception):
-    """A local cluster or one of its nodes failed to start, stop or respond."""
 
 
 def _create_certificates(directory: Path) -> LocalCertificates:

@@ -23,8 +23,7 @@ from typing import Annotated, Any, NoReturn, ParamSpec
 
 import typer
 from raftstorage.node.diagnostics.overview import NO_VALUE
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.local import ClusterError
+from raftstorage.ops.errors import ClusterError, CommandError
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from raftstorage.proto.util.extras import MissingExtra
 from rich.console import Console
