@@ -15,7 +15,7 @@ from typing import Any
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.connection import add_missing_defaults
+from raftstorage.client.objects.field_defaults import add_missing_defaults
 from raftstorage.client.objects.index_state import entries_of, state_of
 
 from ..zodb import POSException

@@ -16,7 +16,7 @@ from raftstorage.proto.util.text import format_count
 from ..zodb import POSException
 from .error_context import MEMBERS_STEP, find_route, format_object, format_route
 from .history import undo_id
-from .index_update import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, store_indexes
+from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, store_indexes
 from .mvcc import current_serial
 from .record_kinds import is_collection_record, is_index_record
 

@@ -1,0 +1,174 @@
+"""Recomputes a transaction's index changes from its member records, against the latest state.
+
+A commit does this after a conflict on an index node, so that the application sees no conflict. Undo always does
+it, because it does not revert index records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import transaction
+
+from .index_state import (
+    WANTED_BY,
+    IndexEntries,
+    entries_in_record,
+    entries_of,
+    load_backlinks,
+    load_entries,
+    merge_entries,
+    restore_backlinks,
+    set_entries,
+)
+from .index_update import IndexDelta, IndexingConnection
+from .interfaces import DatabaseContext
+from .record_kinds import is_index_node
+
+#: How long a commit retries after index conflicts. The ConflictError is then raised, and `db.run` can retry it.
+INDEX_RETRY_TIMEOUT_SECONDS = 10.0
+
+
+class StoredMember(NamedTuple):
+    """A member's new record and its record before the transaction. None means that the object does not exist."""
+
+    oid: bytes
+    record: bytes | None
+    earlier: bytes | None
+
+
+class UndoneRecord(NamedTuple):
+    """A record that an undo stores, in the argument order of `TransactionChanges.put`."""
+
+    oid: bytes
+    record: bytes
+    file: None
+    serial: bytes
+
+
+def store_indexes(
+    database: DatabaseContext,
+    storage: Any,
+    data: Any,
+    members: Iterable[StoredMember],
+    undone: Sequence[UndoneRecord] = (),
+) -> set[bytes]:
+    """Apply the changes of `members` to the latest indexes, and store the result in storage transaction `data`.
+
+    `undone` has the records that an undo has already stored. Such a record is stored again if its entries
+    were computed under an earlier declaration.
+
+    Returns the oids of the records that were stored, and of the index nodes that must not change concurrently.
+    """
+    manager = transaction.TransactionManager()
+    manager.begin()
+    latest: IndexingConnection = database.connect(manager)
+    try:
+        deltas: dict[int, list[IndexDelta]] = {}
+        for stored in members:
+            for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
+                deltas.setdefault(collection, []).append(delta)
+        if not deltas:
+            return set()
+        if undone:
+            _stage_undone_records(latest, undone)
+        for number, changes in deltas.items():
+            _update_collection(latest, number, changes, is_undo=bool(undone))
+        return _store_changes(latest, storage, data, {each.oid: each.record for each in undone})
+    finally:
+        manager.abort()
+        latest.close()
+
+
+def _compute_deltas(
+    latest: IndexingConnection, stored: StoredMember, *, is_undo: bool
+) -> Iterator[tuple[int, IndexDelta]]:
+    """Yield the collection id and the index delta for each collection in which the member's entries changed.
+
+    An undo gets a delta for each of the member's collections, because the declaration may have changed since.
+    """
+    before, after = (
+        entries_in_record(latest, stored.oid, stored.earlier),
+        entries_in_record(latest, stored.oid, stored.record),
+    )
+    if before == after and not (is_undo and after):
+        return
+    now = load_entries(latest, stored.oid)
+    member = latest.cache.get(stored.oid)
+    if member is None:
+        member = latest.reader.add_to_cache(
+            stored.oid, latest.reader.make_ghost(stored.record or stored.earlier or b"")
+        )
+    for collection in before.keys() | after.keys():
+        old, current, new = before.get(collection), now.get(collection), after.get(collection)
+        if old != new or is_undo:
+            if old is not None and current is not None and new is not None:
+                new = merge_entries(old, current, new)
+            yield collection, (member, current, new)
+
+
+def _stage_undone_records(latest: IndexingConnection, undone: Sequence[UndoneRecord]) -> None:
+    """Make the connection see objects as they will be after the undo, keeping their current `__wanted_by__`."""
+    links = {each.oid: load_backlinks(latest, each.oid) for each in undone}
+    latest.changes().savepoint()
+    for each in undone:
+        latest.changes().put(*each)
+    latest.invalidate(links)
+    for oid, found in links.items():
+        if WANTED_BY in found:
+            restore_backlinks(latest.get(oid), {WANTED_BY: found[WANTED_BY]})
+
+
+def _update_collection(
+    latest: IndexingConnection, number: int, changes: Sequence[IndexDelta], *, is_undo: bool
+) -> None:
+    """Apply deltas to the indexes of one collection, if it still exists.
+
+    Raises NotUnique or StillReferred if the deltas violate a constraint.
+    """
+    collection = latest.indexing.collection(number)
+    if collection is None:
+        return
+    if is_undo:
+        changes = [
+            (member, before, None if after is None else _refresh_entries(collection, number, member))
+            for member, before, after in changes
+        ]
+        changes = [(member, before, after) for member, before, after in changes if before != after]
+        collection.check_protected_references(changes)
+    collection.update_indexes(changes)
+
+
+def _refresh_entries(collection: Any, number: int, member: Any) -> IndexEntries:
+    """Return the entries of a restored member under the current declaration, and store them if they differ."""
+    entries = entries_of(member)
+    current: IndexEntries = collection.indexed_values(member, is_complete=True)
+    if current != entries.get(number):
+        set_entries(member, {**entries, number: current})
+        member._p_changed = True
+    return current
+
+
+def _store_changes(
+    latest: IndexingConnection, storage: Any, data: Any, known: Mapping[bytes, bytes]
+) -> set[bytes]:
+    """Store the connection's changes and read checks in storage transaction `data`.
+
+    `known` has the records that the transaction already contains. Returns the oids of the other stored records,
+    and of the index nodes that were read.
+    """
+    involved = set()
+    for oid, serial, record, _ in latest.changes().all_records():
+        if oid in latest.read_set.exclusive:
+            storage.checkCurrentSerialInTransaction(oid, serial, data)
+        if known.get(oid) != record:
+            storage.store(oid, serial, record, "", data)
+        if oid not in known:
+            involved.add(oid)
+    for oid, serial in latest.read_set.serials.items():
+        if oid not in involved and oid not in known:
+            storage.checkCurrentSerialInTransaction(oid, serial, data)
+            if is_index_node(latest.cache.get(oid)):
+                involved.add(oid)
+    return involved
