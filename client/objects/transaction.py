@@ -87,6 +87,7 @@ class TransactionChanges:
         # Set the metadata before calling the storage, so that `abort` releases the commit lock after any
         # interruption.
         self._metadata = TransactionMetaData(transaction.user, transaction.description, transaction.extension)
+        self._metadata.reads_before = self._connection.snapshot.before  # see `check_commit_snapshot`
         self._connection.snapshot.check_valid()
         self._connection.snapshot.storage.tpc_begin(self._metadata)
 

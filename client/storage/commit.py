@@ -60,8 +60,7 @@ class Committer:
         if getattr(self.thread_state, "epoch", epoch) != epoch:  # fail once: the retry reads the current state
             self.thread_state.epoch = epoch
             raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
-        if epoch:
-            check_commit_snapshot(invalidations)
+        snapshot = b"" if tid else check_commit_snapshot(invalidations, transaction)
         if not self._is_checked:  # registerDB was called only on a wrapper such as DemoStorage
             check_distinct_clusters(self._storage)
             self._is_checked = True
@@ -80,7 +79,9 @@ class Committer:
                 waited = time.monotonic() - started
             if waited > LEADER_CHECK_SECONDS:  # the threads ahead may have been waiting for a missing leader
                 self._require_leader(waited)
-            self._phase = ActiveTransaction(self._storage, transaction, tid, status, epoch)
+            active = ActiveTransaction(self._storage, transaction, tid, status, epoch)
+            active.message.snapshot = snapshot
+            self._phase = active
         except BaseException:
             if any(taken):
                 self._commit_lock.release()

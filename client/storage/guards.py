@@ -1,8 +1,9 @@
 """Guards that keep a transaction from reading or committing inconsistent data.
 
 Stale snapshots: after a rollback of the cluster or a forced failover, a transaction's snapshot may no longer
-exist. ZODB does not tell a storage which snapshot a commit is based on, or whether a load is for a historical
-connection. The guards find both through `zodb/stack.py`, and only after a rollback has occurred.
+exist. After an in-place restore, earlier snapshots must not commit. ZODB does not tell a storage which
+snapshot a commit is based on, or whether a load is for a historical connection. The guards find both through
+`zodb/stack.py`.
 
 Interrupted changes: a load can fail in the middle of a change. For example, a BTree has modified one node when it
 loads the next, or a money transfer has debited one account when it loads the other. If the application ignores the
@@ -180,8 +181,16 @@ def check_load_snapshot(invalidations: InvalidationQueue, oid: bytes, before: by
         raise error
 
 
-def check_commit_snapshot(invalidations: InvalidationQueue) -> None:
-    """Raise ReadConflictError if a rollback has discarded the committing ZODB connection's snapshot."""
-    start = stack.find_commit_snapshot()
-    if start is not None and invalidations.is_stale(previous_tid(start)):
+def check_commit_snapshot(invalidations: InvalidationQueue, transaction: Any) -> bytes:
+    """Return the latest tid that a committing transaction could read.
+
+    Our own connections set `reads_before` on the transaction's metadata. A caller that is not a connection is
+    assumed to have read the latest state. Raises ReadConflictError if a rollback has discarded the snapshot.
+    """
+    before = getattr(transaction, "reads_before", None) or stack.find_commit_snapshot()
+    if before is None:
+        return invalidations.latest
+    snapshot = previous_tid(before)
+    if invalidations.epoch and invalidations.is_stale(snapshot):
         raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
+    return snapshot

@@ -155,7 +155,7 @@ _TPC_BEGIN: _Method[bytes | None] = _Method(
     "ZODB.mvccadapter",
     "MVCCAdapterInstance.tpc_begin",
     lambda self: self._start,
-    "a transaction can commit although a rollback of the cluster has discarded its snapshot",
+    "a transaction can commit although a rollback or an in-place restore has discarded its snapshot",
 )
 
 
