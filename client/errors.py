@@ -56,6 +56,13 @@ class StorageFull(ClusterError):
     """
 
 
+class QuotaExceeded(ClusterError):
+    """The transaction would take its database past its quota. Nothing was committed.
+
+    Reads still work. Delete content and pack the database, or ask the operator for a larger quota.
+    """
+
+
 class CommitOutcomeUnknown(ClusterError):
     """A commit was sent, but no response arrived in time. It may or may not have succeeded.
 

@@ -102,6 +102,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "database": (
         "database create shop blog --addresses db1:7441",
         "database list db1:7441",
+        "database quota shop=20G --addresses db1:7441",
         "database drop blog --addresses db1:7441 --dry-run",
     ),
     "member": ("member list db1:7441", "member add db4:7441 --database db1:7441"),

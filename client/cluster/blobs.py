@@ -205,10 +205,11 @@ def link_or_upload(cluster: Cluster, path: Path, *, durable: bool) -> pb.Blob:
         os.close(descriptor)
 
 
-def upload(cluster: Cluster, descriptor: int, *, durable: bool = False) -> pb.Blob:
+def upload(cluster: Cluster, descriptor: int, *, durable: bool = False, restored: bool = False) -> pb.Blob:
     """Upload a file into the log, and return the blob reference to store in the record.
 
     The file must not change during the upload. If `durable` is true, the local file is also synced to disk.
+    `restored` is true if the blob belongs to a restored or replicated transaction.
 
     Raises:
         ClientDisconnected, StorageBusy, StorageFull: The upload made no progress for `cluster.wait_timeout`.
@@ -221,7 +222,7 @@ def upload(cluster: Cluster, descriptor: int, *, durable: bool = False) -> pb.Bl
         return pb.Blob(upload_id=upload_id)
     keep_freed_memory()
     source = FileSource(descriptor, size, durable=durable)
-    flow = Upload(cluster.context, source, upload_id, size, cluster.wait_timeout).run()
+    flow = Upload(cluster.context, source, upload_id, size, cluster.wait_timeout, restored=restored).run()
     cluster.run_piped("upload", flow, source)
     source.sync()
     cluster.metrics.count_blob_bytes("sent", size)
@@ -229,7 +230,7 @@ def upload(cluster: Cluster, descriptor: int, *, durable: bool = False) -> pb.Bl
 
 
 class SmallUpload:
-    """A non-blocking upload of a blob that fits into one chunk.
+    """A non-blocking upload of a restored blob that fits into one chunk.
 
     Many such uploads can be in flight concurrently.
     """
@@ -239,7 +240,9 @@ class SmallUpload:
         self._waiter: Waiter[tuple[pb.Event, str]] | None = None
         if data:
             source = _SingleChunkSource(data, self.blob.crc32c)
-            flow = Upload(cluster.context, source, self.blob.upload_id, len(data), cluster.wait_timeout).run()
+            flow = Upload(
+                cluster.context, source, self.blob.upload_id, len(data), cluster.wait_timeout, restored=True
+            ).run()
             self._waiter = cluster.start(flow)
             cluster.metrics.count_blob_bytes("sent", len(data))
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 from raftstorage.client.errors import AccessDenied, ClientDisconnected, ClusterError, NoSuchDatabase
-from raftstorage.proto import DATABASES_LEVEL, admin_pb2_grpc
+from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
 from raftstorage.proto.transport.channels import (
@@ -30,6 +30,10 @@ ATTEMPT_TIMEOUT_SECONDS = 5.0
 #: The pause after all nodes have been tried, such as during an election.
 RETRY_SECONDS = 0.1
 _CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
+_TOO_OLD_FOR_QUOTAS = (
+    grpc.StatusCode.UNIMPLEMENTED,
+    "a member of the cluster is too old for quotas: upgrade all nodes",
+)
 _REFUSAL_CODES = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.ALREADY_EXISTS, grpc.StatusCode.ABORTED)
 
 
@@ -77,11 +81,18 @@ class Catalog:
         return self._call("Databases", pb.DatabasesRequest(read_barrier=not allow_stale), is_change=False)
 
     def create(
-        self, names: Iterable[str], *, if_missing: bool = False, dry_run: bool = False
+        self, names: Iterable[str], *, if_missing: bool = False, quota: int = 0, dry_run: bool = False
     ) -> pb.DatabasesReply:
-        """Create empty databases, either all or none. With `if_missing`, names that exist are skipped."""
+        """Create empty databases, either all or none. With `if_missing`, names that exist are skipped.
+
+        `quota` limits the size of each new database, in bytes.
+        """
         checked = [check_name(name) for name in ([names] if isinstance(names, str) else names)]
-        return self._change(dry_run, create=pb.CreateDatabases(names=checked, if_missing=if_missing))
+        return self._change(dry_run, create=pb.CreateDatabases(names=checked, if_missing=if_missing, quota=quota))
+
+    def set_quota(self, name: str, quota: int, *, dry_run: bool = False) -> pb.DatabasesReply:
+        """Limit the size of a named database to `quota` bytes. 0 removes the limit."""
+        return self._change(dry_run, set_quota=pb.SetDatabaseQuota(name=name, quota=quota))
 
     def rename(self, name: str, new_name: str, *, dry_run: bool = False) -> pb.DatabasesReply:
         """Rename a database, and disconnect its clients. The default database also keeps the name "1"."""
@@ -103,9 +114,10 @@ class Catalog:
 
     def _change(self, dry_run: bool, **change: Any) -> pb.DatabasesReply:
         request = pb.ChangeDatabasesRequest(request_id=os.urandom(16), dry_run=dry_run, **change)
-        return self._call("ChangeDatabases", request, is_change=not dry_run)
+        has_quota = bool(request.create.quota) or request.HasField("set_quota")
+        return self._call("ChangeDatabases", request, is_change=not dry_run, has_quota=has_quota)
 
-    def _call(self, method: str, request: Any, *, is_change: bool) -> pb.DatabasesReply:
+    def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> pb.DatabasesReply:
         """Try each node in turn, until one serves the request or the timeout expires."""
         deadline = time.monotonic() + self._timeout
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
@@ -117,7 +129,10 @@ class Catalog:
                     stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
                     was_sent = False
                     try:
-                        self._add_leader(stub, timeout)
+                        members = self._add_leader(stub, timeout)
+                        if has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
+                            errors[address] = _TOO_OLD_FOR_QUOTAS
+                            continue
                         was_sent = True
                         reply: pb.DatabasesReply = getattr(stub, method)(request, timeout=timeout)
                         return reply
@@ -137,21 +152,24 @@ class Catalog:
                     f"no leader confirmed the change ({reasons}). Run `raftstorage database list` to see whether "
                     "it was made"
                 )
+            if _TOO_OLD_FOR_QUOTAS in errors.values() and is_late:  # a new cluster also starts at a low level
+                raise CatalogRefused(_TOO_OLD_FOR_QUOTAS[1])
             if is_late:
                 raise ClientDisconnected(f"no leader was found ({reasons})")
             was_denied = is_denied
             time.sleep(RETRY_SECONDS)
 
-    def _add_leader(self, stub: Any, timeout: float) -> None:
-        """Query a node for the leader's address, which may not be among the given addresses.
+    def _add_leader(self, stub: Any, timeout: float) -> pb.MembersReply:
+        """Return a node's member list, and add the leader's address, which may not be among the given addresses.
 
         A failure of this call also shows that the node is unreachable before a change is sent to it.
         """
-        reply = stub.Members(pb.MembersRequest(), timeout=timeout)
+        reply: pb.MembersReply = stub.Members(pb.MembersRequest(), timeout=timeout)
         for member in reply.members:
             if member.node_id == reply.leader_id and member.address not in self._addresses:
                 with suppress(ValueError):  # the member has no valid address
                     self._addresses += parse_location(member.address)[0]
+        return reply
 
 
 def list_all_databases(

@@ -67,10 +67,20 @@ class Upload:
     The flow raises ClientDisconnected, StorageBusy or StorageFull after `timeout` seconds without progress.
     """
 
-    def __init__(self, context: Context, source: Source, upload_id: bytes, size: int, timeout: float) -> None:
+    def __init__(
+        self,
+        context: Context,
+        source: Source,
+        upload_id: bytes,
+        size: int,
+        timeout: float,
+        *,
+        restored: bool = False,
+    ) -> None:
         self._context = context
         self._table, self._clock, self._random = context.table, context.clock, context.random
         self._source = source
+        self._restored = restored  # see `BlobChunk.restored`
         self._upload_id = upload_id
         self._size = size
         self._timeout = timeout
@@ -194,7 +204,9 @@ class Upload:
         return self._table.term > term and self._table.leader() not in (None, target)
 
     def _make_send(self, target: Replica, offset: int, chunk: Chunk) -> Send:
-        message = pb.BlobChunk(upload_id=self._upload_id, offset=offset, data=chunk.data, crc32c=chunk.crc32c)
+        message = pb.BlobChunk(
+            upload_id=self._upload_id, offset=offset, data=chunk.data, crc32c=chunk.crc32c, restored=self._restored
+        )
         return Send(target.address, Call("blob_chunk", message, size=len(chunk.data)), self._attempt)
 
     def _record_progress(self, size: int) -> None:

@@ -166,7 +166,7 @@ class BlobCopier:
                     "a node of the cluster is too old to support blobs: upgrade all nodes"
                 )
             if os.fstat(file.fileno()).st_size > BLOB_CHUNK_BYTES:
-                return upload(self._cluster, file.fileno()), None
+                return upload(self._cluster, file.fileno(), restored=True), None
             small = self._start_small_upload(file.read(BLOB_CHUNK_BYTES))
             return small.blob, small
 

@@ -33,6 +33,10 @@ class StorageFull(cluster.StorageFull, POSException.StorageSystemError):
     __doc__ = cluster.StorageFull.__doc__
 
 
+class QuotaExceeded(cluster.QuotaExceeded, POSException.StorageError):
+    __doc__ = cluster.QuotaExceeded.__doc__
+
+
 class CommitOutcomeUnknown(cluster.CommitOutcomeUnknown, POSException.StorageError):
     __doc__ = cluster.CommitOutcomeUnknown.__doc__
 
@@ -152,7 +156,7 @@ def failure_to_error(failure: pb.Failure) -> Exception:
         case pb.UNSUPPORTED:
             return POSException.Unsupported(text)
         case pb.TOO_LARGE:
-            return RecordTooLarge(text)
+            return QuotaExceeded(text) if failure.over_quota else RecordTooLarge(text)
         case pb.READ_ONLY:
             return POSException.ReadOnlyError(text)
         case pb.LEASE_EXPIRED:

@@ -21,6 +21,7 @@ committed."""
 RETRY_ADVICE = {
     "ClusterError": "Depends on the subclass",
     "CommitOutcomeUnknown": "No: it could commit twice",
+    "QuotaExceeded": "After freeing space or raising the quota",
     "StorageFull": "After freeing disk space",
 }
 

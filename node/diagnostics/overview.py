@@ -53,6 +53,7 @@ DATABASE_COLUMNS = (
     Column("database", is_number=False),
     Column("objects"),
     Column("size"),
+    Column("quota"),
     Column("last commit"),
     Column("clients"),
     Column("backup age"),
@@ -150,10 +151,17 @@ def format_database(database: DatabaseSummary) -> list[str]:
         database.status.name + (" (default)" if database.is_default else ""),
         f"{database.status.objects:,}",
         format_size(database.status.bytes),
+        _format_quota(database.status),
         "never" if database.commit_age is None else f"{format_duration(database.commit_age)} ago",
         str(database.clients),
         NO_VALUE if database.backup_age is None else format_duration(database.backup_age),
     ]
+
+
+def _format_quota(status: pb.DatabaseStatus) -> str:
+    if not status.quota:
+        return NO_VALUE
+    return f"{(status.bytes + status.offloaded_bytes) / status.quota:.0%} of {format_size(status.quota)}"
 
 
 def _build_statistics(

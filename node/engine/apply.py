@@ -13,8 +13,10 @@ from raftstorage.node.engine.fragments import FragmentSequence
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import (
+    DATABASES_FORMAT,
     EPOCHS_FORMAT,
     MAX_INLINE_BYTES,
+    METERED_KEY,
     OIDS_PER_PAGE,
     RESTORE_TID_KEY,
     STAGING_KEY,
@@ -23,6 +25,7 @@ from raftstorage.node.engine.schema import (
     TransactionHeader,
     chunk_key,
     chunk_keys,
+    metadata_bytes,
     page_key,
     read_record_header,
     seal,
@@ -40,7 +43,7 @@ from raftstorage.node.engine.validation import (
     check_well_formed,
     parse_transaction,
 )
-from raftstorage.proto import IN_PLACE_LEVEL
+from raftstorage.proto import IN_PLACE_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 Serials = Mapping[bytes, bytes | None]
@@ -222,6 +225,16 @@ class Commits:
             ("id_order", order, seal(transaction_id)),
         )
         self._epochs.enter_epoch(index, changes)
+        state = self._state
+        if (
+            not state.metered_from
+            and state.shared.format >= DATABASES_FORMAT
+            and state.supports_level(QUOTAS_LEVEL)
+        ):
+            state.metered_from = tid
+            changes.append(("meta", METERED_KEY, seal(tid)))
+        if state.metered_from:
+            state.data_bytes += metadata_bytes(len(header), len(oids))
         previous, self._state.last_tid = self._state.last_tid, tid
         if previous < self._sites.readable_from <= tid:
             self._sites.apply_missed_pack(index, changes)
@@ -525,6 +538,7 @@ class Commits:
         if sealed is not None and key not in self._fragments.being_cleaned:
             header = read_record_header(key, sealed)
             changes += [("data", each, None) for each in chunk_keys(key, header)]
+            self._state.data_bytes -= header.size
             self._blobs.release_claim(header, changes)
 
 

@@ -14,6 +14,7 @@ remove the chunks of records that are no longer visible.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from pathlib import Path
 
 import google_crc32c
@@ -21,6 +22,7 @@ from raftstorage.node.engine.blob_store import BlobStore, blob_deletions
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import (
+    UPLOAD_OVERHEAD_BYTES,
     RecordHeader,
     StoredBlob,
     Upload,
@@ -62,10 +64,17 @@ class Blobs:
         self._blob_store = blob_store
         #: Reference counts by blob number, including changes that are not written yet. See `_adjust_refcount`.
         self.pending_refcounts: dict[int, int] = {}
+        #: The size of the uploads that no record has claimed.
+        self.upload_bytes = 0
+        # An entry's number, and the uploads that the entry has changed. The store does not have these changes yet.
+        self._staged_uploads: tuple[int, dict[bytes, Upload | None]] = (-1, {})
 
     def reload(self) -> None:
-        """Discard the reference counts of the previous store."""
-        self.pending_refcounts = {}
+        """Discard the reference counts of the previous store, and measure the uploads of the new store."""
+        self.pending_refcounts, self._staged_uploads = {}, (-1, {})
+        prefix = upload_key(b"")
+        rows = takewhile(lambda row: row[0].startswith(prefix), self._state.store.scan("uploads", prefix))
+        self.upload_bytes = sum(_unclaimed_bytes(read_upload(*row)) for row in rows)
 
     # ---- uploads -------------------------------------------------------------------------------------
 
@@ -121,7 +130,7 @@ class Blobs:
         )
         changes += self._blob_store.put_chunks(upload.number, upload.size, data, index, entry)
         self._remove_upload_id(upload_id, changes)
-        changes.append(("uploads", upload_key(upload_id), after.sealed()))
+        self._store_upload(upload_id, after, changes)
         changes.append(("uploads", idle_key(after), seal(upload_id)))
         return ApplyResult(index, uploaded_bytes=after.size)
 
@@ -134,7 +143,7 @@ class Blobs:
         upload = Upload(index, command.size, command.crc32c, command.stamp)
         changes.append(self._blob_store.put_file(index, command.file, command.size, command.crc32c))
         self._remove_upload_id(command.upload_id, changes)
-        changes.append(("uploads", upload_key(command.upload_id), upload.sealed()))
+        self._store_upload(command.upload_id, upload, changes)
         changes.append(("uploads", idle_key(upload), seal(command.upload_id)))
         return ApplyResult(index, uploaded_bytes=upload.size)
 
@@ -144,7 +153,18 @@ class Blobs:
         sealed = self._state.store.get("uploads", key)
         if sealed is not None:
             changes.append(("uploads", idle_key(read_upload(key, sealed)), None))
-            changes.append(("uploads", key, None))
+            self._store_upload(upload_id, None, changes)
+
+    def _store_upload(self, upload_id: bytes, upload: Upload | None, changes: list[Change]) -> None:
+        """Write or delete the row of an upload, and update `upload_bytes`."""
+        if self._staged_uploads[0] != self._state.entry_count:
+            self._staged_uploads = self._state.entry_count, {}
+        key, staged = upload_key(upload_id), self._staged_uploads[1]
+        if key not in staged and (sealed := self._state.store.get("uploads", key)) is not None:
+            staged[key] = read_upload(key, sealed)
+        self.upload_bytes += _unclaimed_bytes(upload) - _unclaimed_bytes(staged.get(key))
+        staged[key] = upload
+        changes.append(("uploads", key, None if upload is None else upload.sealed()))
 
     def apply_expire(self, index: int, command: pb.ExpireUploadsCommand, changes: list[Change]) -> ApplyResult:
         for count, (key, sealed) in enumerate(self._state.store.scan("uploads", b"t")):
@@ -221,7 +241,7 @@ class Blobs:
         upload = self.find_upload(blob.upload_id)
         if upload is None:
             raise AssertionError("an upload disappeared while it was being claimed")
-        changes.append(("uploads", upload_key(blob.upload_id), upload._replace(claimed_by=fragment).sealed()))
+        self._store_upload(blob.upload_id, upload._replace(claimed_by=fragment), changes)
 
     # ---- removal -------------------------------------------------------------------------------------
 
@@ -262,14 +282,15 @@ class Blobs:
         if blob is None or not blob.number:
             return
         if blob.is_shared:
-            self._adjust_refcount(blob.number, -1, changes)
+            self._state.data_bytes -= self.release(header, changes)
             return
+        self._state.data_bytes -= blob.size
         key = upload_key(blob.upload_id)
         sealed = self._state.store.get("uploads", key)
         if sealed is not None:
             upload = read_upload(key, sealed)
             if upload.number == blob.number and upload.claimed_by == header.first_fragment:
-                changes.append(("uploads", key, upload._replace(claimed_by=0).sealed()))
+                self._store_upload(blob.upload_id, upload._replace(claimed_by=0), changes)
 
     # ---- reading -------------------------------------------------------------------------------------
 
@@ -315,3 +336,7 @@ class Blobs:
                 )
             yield piece
             start += len(piece)
+
+
+def _unclaimed_bytes(upload: Upload | None) -> int:
+    return 0 if upload is None or upload.claimed_by else upload.size + UPLOAD_OVERHEAD_BYTES

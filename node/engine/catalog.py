@@ -4,6 +4,7 @@ The catalog is stored in the `meta` family of the default database:
 
     "catalog:row:" + number         -> slot, id and name of a database. The default database has a row only if it
                                        has a second name
+    "catalog:quota:" + number       -> the quota of a database, if it has one
     "catalog:last"                  -> the number of the latest database that was created
     "catalog:request:" + log index  -> the request id of a recent change
 """
@@ -19,6 +20,7 @@ from raftstorage.node.engine.kv import Change, KeySpace
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.slots import SLOT_COUNT
 from raftstorage.node.engine.state import SharedState
+from raftstorage.proto import QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_name, is_default_name
 
@@ -29,6 +31,7 @@ MAX_REQUEST_IDS = 1000
 
 _PREFIX = b"catalog:"
 _ROW_KEY, _LAST_NUMBER_KEY, _REQUEST_KEY = _PREFIX + b"row:", _PREFIX + b"last", _PREFIX + b"request:"
+_QUOTA_KEY = _PREFIX + b"quota:"
 _ROW = struct.Struct(">H16s")
 
 
@@ -57,12 +60,14 @@ class DatabaseRow:
         name: The current name. The default database also always has the name DEFAULT_DATABASE.
         id: 16 random bytes that identify the database among all clusters. Empty for the default database.
         slot: The database's key prefix, which a later database may reuse. None for the default database.
+        quota: The limit of the database's size in bytes, or 0 if there is none.
     """
 
     number: int
     name: str
     id: bytes = b""
     slot: int | None = None
+    quota: int = 0
 
 
 _DEFAULT_ROW = DatabaseRow(0, DEFAULT_DATABASE)
@@ -84,7 +89,7 @@ class Catalog:
 
     def reload(self) -> None:
         """Load the catalog from a newly opened store."""
-        rows = {0: _DEFAULT_ROW}
+        rows, quotas = {0: _DEFAULT_ROW}, {}
         self._last_number, self._request_keys = 0, {}
         for key, sealed in scan_catalog_items(self._shared.store):
             value = unseal("meta", key, sealed)
@@ -92,11 +97,13 @@ class Catalog:
                 number, name = int.from_bytes(key[len(_ROW_KEY) :]), value[_ROW.size :].decode()
                 slot, database_id = _ROW.unpack_from(value)
                 rows[number] = DatabaseRow(number, name, database_id, slot) if number else DatabaseRow(0, name)
+            elif key.startswith(_QUOTA_KEY):
+                quotas[int.from_bytes(key[len(_QUOTA_KEY) :])] = int.from_bytes(value)
             elif key.startswith(_REQUEST_KEY):
                 self._request_keys[value] = key
             else:
                 self._last_number = int.from_bytes(value)
-        self._set_rows(rows)
+        self._set_rows({number: replace(row, quota=quotas.get(number, 0)) for number, row in rows.items()})
 
     def _set_rows(self, rows: dict[int, DatabaseRow]) -> None:
         self.rows, self._by_name = rows, {row.name: row for row in rows.values()}
@@ -131,6 +138,11 @@ class Catalog:
             if row != self.rows.get(number):
                 value = _ROW.pack(row.slot or 0, row.id) + row.name.encode()
                 changes.append(("meta", _row_key(number), None if row == _DEFAULT_ROW else seal(value)))
+        for number in self.rows | rows:
+            if (quota := rows.get(number, _DEFAULT_ROW).quota) != self.rows.get(number, _DEFAULT_ROW).quota:
+                changes.append(
+                    ("meta", _QUOTA_KEY + number.to_bytes(8), seal(quota.to_bytes(8)) if quota else None)
+                )
         self._set_rows(rows)
         if max(rows) > self._last_number:
             self._last_number = max(rows)
@@ -151,6 +163,8 @@ class Catalog:
                 return self._rows_after_rename(command.rename)
             case "drop":
                 return self._rows_after_drop(command.drop)
+            case "set_quota" if self._shared.supports_level(QUOTAS_LEVEL):
+                return self._rows_after_set_quota(command.set_quota)
         raise InvalidChange("unknown catalog change: this version does not support it")
 
     def _rows_after_create(self, create: pb.CatalogCommand.Create) -> dict[int, DatabaseRow]:
@@ -171,6 +185,7 @@ class Catalog:
                 f"cannot create {len(new)} more databases: the cluster has {len(self.rows) - 1}, and the limit is "
                 f"{MAX_DATABASES}. Drop databases, or use another cluster"
             )
+        quota = create.quota if self._shared.supports_level(QUOTAS_LEVEL) else 0
         rows, used = dict(self.rows), {row.slot for row in self.rows.values()}
         for number, (name, database_id) in enumerate(new.items(), self._next_number()):
             # Slots are assigned in rotation, so that a new database does not have to skip recently deleted keys.
@@ -178,7 +193,7 @@ class Catalog:
             while slot in used:
                 slot = (slot + 1) % self.slot_count
             used.add(slot)
-            rows[number] = DatabaseRow(number, name, database_id, slot)
+            rows[number] = DatabaseRow(number, name, database_id, slot, quota)
         return rows
 
     def _next_number(self) -> int:
@@ -199,6 +214,15 @@ class Catalog:
         if drop.id not in (b"", row.id):
             raise CatalogError(f"cannot drop database {row.name!r}: the name now belongs to another database")
         return {number: each for number, each in self.rows.items() if number != row.number}
+
+    def _rows_after_set_quota(self, change: pb.CatalogCommand.SetQuota) -> dict[int, DatabaseRow]:
+        row = self._require(change.name, "set a quota for")
+        if not row.number:
+            raise CatalogError(
+                f"cannot set a quota for database {row.name!r}: the size of the default database is only an "
+                "estimate. Use a named database"
+            )
+        return self.rows | {row.number: replace(row, quota=change.quota)}
 
     def _require(self, name: str, action: str) -> DatabaseRow:
         row = self.find(name)

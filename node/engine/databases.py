@@ -21,7 +21,7 @@ from raftstorage.node.engine.joint import stage_joint_commit
 from raftstorage.node.engine.kv import Change, DeleteRange, KeyValueStore
 from raftstorage.node.engine.linked_files import LinkedFiles
 from raftstorage.node.engine.reclaim import SpaceReclaimer
-from raftstorage.node.engine.schema import DATABASES_FORMAT, STATE_KEY, StoredState
+from raftstorage.node.engine.schema import DATABASES_FORMAT, EPOCHS_FORMAT, STATE_KEY, StoredState
 from raftstorage.node.engine.slots import SlotStore, slot_ranges
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.types import ApplyResult, Checkpoint, EngineError
@@ -208,8 +208,12 @@ class Databases:
             return outcome._replace(rejection=str(error))
         self.shared.format = max(self.shared.format, DATABASES_FORMAT)
         # Once other databases share the store, the size of the default database has to be counted.
-        self.default.state.data_bytes = default_bytes if self.default.state.object_count else 0
+        if len(before) == 1:
+            committed_bytes = max(0, default_bytes - self.default.blobs.upload_bytes)
+            self.default.state.data_bytes = committed_bytes if self.default.state.object_count else 0
         after = self.catalog.rows
+        if any(row.quota for row in after.values()):
+            self.shared.format = max(self.shared.format, EPOCHS_FORMAT)
         for number in sorted(before.keys() ^ after.keys()):
             if number in after:
                 self._initialize_database(after[number], changes)

@@ -296,11 +296,11 @@ class Engine:
     def approximate_size(self) -> tuple[int, int]:
         """Return the approximate size of this database in bytes, and its approximate number of objects.
 
-        The size is the space used on disk if this is the only database. Otherwise it is the size of the records
-        and blobs before compression, because the databases share their files.
+        The size is the space used on disk if this is the only database. Otherwise it is the size of the records,
+        metadata, uploads and local blobs before compression, because the databases share their files.
         """
         if self._catalog.has_named_databases:
-            size = max(0, self.state.data_bytes)
+            size = max(0, self.state.data_bytes) + self.blobs.upload_bytes
         else:
             size = self.state.shared.store.bytes_used() + self._linked_files.linked_bytes()
         return size, self.approximate_objects()

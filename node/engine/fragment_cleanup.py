@@ -90,8 +90,7 @@ class Fragments:
                 changes.append(("records", key, None))
                 changes += [("data", each, None) for each in chunk_keys(key, header)]
                 self._state.shared.wasted_bytes += header.size
-                blob = header.blob
-                self._state.data_bytes -= header.size + (0 if blob is None or blob.is_shared else blob.size)
+                self._state.data_bytes -= header.size
                 self._blobs.release_claim(header, changes)
         return changes, (first_index, remaining)
 

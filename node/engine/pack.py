@@ -29,6 +29,7 @@ from raftstorage.node.engine.schema import (
     RecordHeader,
     chunk_keys,
     is_plain,
+    metadata_bytes,
     page_key,
     plain_size,
     read_record_header,
@@ -428,6 +429,8 @@ class Packs:
                 )
             if removed == records:
                 changes += [("transactions", tid, None), ("packing", _REMOVED_COUNT_KEY + tid, None)]
+                if b"" < self._state.metered_from <= tid:
+                    self._state.data_bytes -= metadata_bytes(len(sealed), records)
                 if header.pages:
                     removal.key, removal.fragment, removal.pages = tid, header.first_fragment, header.pages
                     return

@@ -17,6 +17,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
     meta          "state"              -> see `StoredState`
                   "catalog:" + ...     -> the list of databases; see `catalog.py`
                   "membership"         -> data of the latest MEMBERSHIP entry; absent if there was none
+                  "metered"            -> see `EngineState.metered_from`
                   "staging"            -> the open fragment sequence, which the next entry may continue
                   "standing"           -> the site role; see `sites.py`
                   "epochs", "leader"   -> the epoch history, and the id of the latest leader; see `epochs.py`
@@ -73,8 +74,11 @@ MAX_INLINE_BYTES = 16 << 10
 CHUNK_BYTES = 256 << 10
 #: Number of oids in a page. A page is the unit in which oids are read, sent and removed.
 OIDS_PER_PAGE = 1000
+#: The approximate size of the keys, checksums and index entries of a record, a transaction and an upload.
+RECORD_OVERHEAD_BYTES, TRANSACTION_OVERHEAD_BYTES, UPLOAD_OVERHEAD_BYTES = 32, 64, 128
 
 STATE_KEY = b"state"
+METERED_KEY = b"metered"
 MEMBERSHIP_KEY = b"membership"
 STAGING_KEY = b"staging"
 SITE_ROLE_KEY = b"standing"
@@ -368,6 +372,11 @@ class TransactionHeader(NamedTuple):
         return seal(
             _PAGED.pack(0, self.first_fragment, self.pages, self.paged_oids) + body if self.pages else body
         )
+
+
+def metadata_bytes(header_bytes: int, records: int) -> int:
+    """Return what a transaction adds to its database's size, apart from the data of its records and blobs."""
+    return TRANSACTION_OVERHEAD_BYTES + header_bytes + RECORD_OVERHEAD_BYTES * records
 
 
 def read_transaction_header(tid: bytes, sealed: bytes) -> TransactionHeader:

@@ -9,6 +9,7 @@ from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     LEADER_ID_KEY,
     MEMBERSHIP_KEY,
+    METERED_KEY,
     RESTORE_TID_KEY,
     STATE_KEY,
     StoredState,
@@ -124,9 +125,12 @@ class EngineState:
     restore_tid: bytes
     next_oid: int
     object_count: int
-    #: Approximate size of the records and blobs that this node stores, before compression. It is valid only while
-    #: there are named databases, and is not replicated.
+    #: Approximate size of the records, blobs and transaction metadata that this node stores, before compression.
+    #: It is valid only while there are named databases, and is not replicated.
     data_bytes: int
+    #: The first tid whose metadata counts toward `data_bytes`, or b"". Earlier releases did not count metadata, so
+    #: a pack must not subtract it for earlier transactions.
+    metered_from: bytes
     #: The latest pack in the log. Maintained by `Packs`.
     pack: Pack
     #: The role of this site. Maintained by `Sites`. Other threads read the message, so it is never modified.
@@ -158,6 +162,8 @@ class EngineState:
         self.entry_count = state.applied_index - state.skipped_entries
         self.last_tid, self.next_oid, self.object_count = state.last_tid, state.next_oid, state.object_count
         self.data_bytes = state.data_bytes
+        metered = self.store.get("meta", METERED_KEY)
+        self.metered_from = b"" if metered is None else unseal("meta", METERED_KEY, metered)
         restored = self.store.get("meta", RESTORE_TID_KEY)
         self.restore_tid = b"" if restored is None else unseal("meta", RESTORE_TID_KEY, restored)
         self.serial_cache = self.shared.serial_caches[self.number] = {}

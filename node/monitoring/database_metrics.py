@@ -21,6 +21,8 @@ _PACK_PHASES = ("marking", "collecting", "removing", "done")
 _HELP = {
     "database_objects": "Approximate number of objects in the database",
     "database_bytes": "Approximate size of the database on disk",
+    "database_quota_bytes": "The database's quota, if it has one",
+    "database_quota_used_bytes": "What counts toward the database's quota: its size and its offloaded blobs",
     "database_clients": "Number of the database's clients that are connected to this node",
     "database_commits": "Transactions of the database applied by this node",
     "pack_running": "1 while the latest pack is running on this node",
@@ -67,6 +69,8 @@ class DatabaseSample(NamedTuple):
     commits: int = 0
     subscriptions: Sequence[Subscription] = ()
     followed: Followed | None = None
+    quota: int = 0
+    offloaded_bytes: int = 0
 
 
 class DatabaseCollector(Collector):
@@ -95,6 +99,9 @@ def _usage(database: DatabaseSample) -> Iterator[_Series]:
     yield "database_bytes", database.bytes, {}
     yield "database_clients", database.clients, {}
     yield "database_commits", database.commits, {}
+    if database.quota:
+        yield "database_quota_bytes", database.quota, {}
+        yield "database_quota_used_bytes", database.bytes + database.offloaded_bytes, {}
 
 
 def _maintenance(database: DatabaseSample) -> Iterator[_Series]:

@@ -22,7 +22,7 @@ from raftstorage.node.service.database_names import RequestedName, readable_rows
 from raftstorage.node.service.errors import AdminError
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.subscriptions import site_status, subscriber_statuses
-from raftstorage.proto import DATABASES_LEVEL
+from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_valid_name
 from raftstorage.proto.storage_pb2 import NO_SUCH_DATABASE, CatalogCommand, Command, Failure, PackState
@@ -93,6 +93,8 @@ class CatalogAdmin:
             last_tid=engine.last_tid,
             objects=objects,
             bytes=size,
+            quota=row.quota,
+            offloaded_bytes=engine.tier.total_bytes,
             clients=0 if service is None else len(service.greeted_sessions()),
             packed=packing.tid,
             pack_wanted=packing.wanted,
@@ -123,6 +125,10 @@ class CatalogAdmin:
         if not self._driver.databases.catalog.is_repeated(command.request_id):
             if self._driver.membership.level < DATABASES_LEVEL:
                 raise _refusal("a member of the cluster is too old for named databases: upgrade all nodes")
+            if self._driver.membership.level < QUOTAS_LEVEL and (
+                command.create.quota or command.HasField("set_quota")
+            ):
+                raise _refusal("a member of the cluster is too old for quotas: upgrade all nodes")
             self._check_catalog(command)
             warnings = self._check_clients(request, caller)
             if not request.dry_run:
@@ -167,6 +173,10 @@ class CatalogAdmin:
         """
         if request.HasField("create"):
             return self._check_create(request.create.names)
+        if request.HasField("set_quota"):
+            status = self._describe(self.select(request.set_quota.name, caller))
+            is_over = 0 < request.set_quota.quota < status.bytes + status.offloaded_bytes
+            return [f"{status.name!r} already uses more than this quota"] if is_over else ()
         name = request.rename.name if request.HasField("rename") else request.drop.name
         row = self.select(name, caller)
         if request.HasField("rename") and request.rename.new_name == row.name:
@@ -233,13 +243,19 @@ def _build_command(request: pb.ChangeDatabasesRequest) -> CatalogCommand:
             names = request.create.names
             ids = [os.urandom(ID_BYTES) for _ in names]
             command.create.CopyFrom(
-                CatalogCommand.Create(names=names, ids=ids, if_missing=request.create.if_missing)
+                CatalogCommand.Create(
+                    names=names, ids=ids, if_missing=request.create.if_missing, quota=request.create.quota
+                )
             )
         case "create":
             raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "the request names too many databases")
         case "rename":
             command.rename.CopyFrom(
                 CatalogCommand.Rename(name=request.rename.name, new_name=request.rename.new_name)
+            )
+        case "set_quota":
+            command.set_quota.CopyFrom(
+                CatalogCommand.SetQuota(name=request.set_quota.name, quota=request.set_quota.quota)
             )
         case "drop":
             try:

@@ -318,6 +318,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             self.pack_state(),
             objects=size[1],
             bytes=size[0],
+            quota=self.row.quota,
+            offloaded_bytes=engine.tier.total_bytes,
             clients=len(self.greeted_sessions()),
             commits=self._driver.transactions,
             subscriptions=list(engine.subscriptions.by_name.values()),

@@ -19,6 +19,7 @@ from raftstorage.node.replica.admission import Amount, WriteKind
 from raftstorage.node.replica.budgets import Budget, Budgets, Share
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.admission import AdmissionControl
+from raftstorage.node.service.quota import QuotaGuard
 from raftstorage.node.service.responses import Responder, read_only, restore_tid_of
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.validation import (
@@ -95,6 +96,8 @@ class WriteHandlers:
             budgets=budgets,
             other_commits=lambda: driver.node.transactions - driver.transactions,
         )
+        self._catalog = driver.databases.catalog
+        self._quota = QuotaGuard(driver, coordinator, self.uploads)
         limit = limits.max_transaction_bytes
         self._assembler = PartAssembler(
             PartLimits(
@@ -146,6 +149,11 @@ class WriteHandlers:
                 responder.reject(problem)
                 return
             self._coordinator.write_hold.renew(session, begun)
+        if self._catalog.rows[self._driver.number].quota and (
+            problem := self._quota.admit(session.caller, transaction_id, parsed, parts, begun)
+        ):
+            responder.reject(problem)
+            return
         session.is_restoring = session.is_restoring or bool(parsed.tid)
         body = parsed.SerializeToString()  # without unknown and repeated fields, which were not validated
         txn = pending.PendingTransaction(session, transaction_id, parsed, body, responder, is_vote, parts)
@@ -210,6 +218,8 @@ class WriteHandlers:
             responder.reject(unsupported("blobs"))
         elif limit and request.offset + len(request.data) > limit:
             responder.reject(failure(pb.TOO_LARGE, f"the blob is larger than the limit of {limit} bytes"))
+        elif problem := self._quota.check_chunk(responder.session.caller, request):
+            responder.reject(problem)
         else:
             self.uploads.add_chunk(responder.session, request, responder)
 
@@ -238,10 +248,16 @@ class WriteHandlers:
                 )
         responder(pb.Event(failure=rejection) if rejection is not None and ready else None)
 
-    def _add_part(self, session: object, part: pb.Part, now: float) -> pb.Failure | None:
+    def _add_part(self, session: ClientSession, part: pb.Part, now: float) -> pb.Failure | None:
         """Pass a part to the assembler. Returns a failure if the part is rejected, otherwise None."""
         transaction_id, number = part.transaction_id, part.number
         self._coordinator.write_hold.renew(session, now)
+        received = len(part.transaction) + (self._assembler.size_of(session, transaction_id) if number else 0)
+        # A leader that is not ready does not know yet whether the transaction is committed.
+        if self._driver.is_ready_leader and (
+            problem := self._quota.check_parts(session.caller, transaction_id, received, now)
+        ):
+            return self._assembler.reject(session, transaction_id, number, problem, now)
         self._driver.pending_io.bytes_written += len(part.transaction)  # the part may be spooled to disk
         rejection = self._assembler.add(session, transaction_id, number, part.transaction, self._parse_part, now)
         if rejection is None and self._assembler.size > (

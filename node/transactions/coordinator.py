@@ -722,6 +722,10 @@ class Coordinator:
         entries = [*commands, _commit_command(txn, tid, len(parts))]
         return self._log.propose_many(entries) + len(parts)
 
+    def is_in_progress(self, transaction_id: bytes) -> bool:
+        """Return whether a transaction has begun, and is neither applied nor dropped yet."""
+        return transaction_id in self._proposals_by_id or self._is_pending(transaction_id)
+
     def _is_pending(self, transaction_id: bytes) -> bool:
         return (
             transaction_id in self.voted

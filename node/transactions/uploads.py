@@ -120,6 +120,11 @@ class UploadScheduler:
         """The number and size of the chunks that are not in the log yet."""
         return self._waiting_usage.amount()
 
+    @property
+    def unapplied_bytes(self) -> int:
+        """The size of the chunks that are waiting, or are in the log and not yet applied."""
+        return self._waiting_usage.bytes + self._window_use.bytes
+
     def amount_of(self, owner: object) -> Amount:
         """Return the number and size of a session's chunks that have no response yet."""
         usage = self._usage_by_owner.get(owner)

@@ -23,10 +23,12 @@ from raftstorage.ops.options import JsonOption, LeaderTimeout, NodeTimeout
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result, prompt
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name, split_database
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, parse_size
 from rich.console import Console
 
 database_app = typer.Typer(help="Create, list, rename and drop the databases of a cluster.", no_args_is_help=True)
+
+NO_QUOTA = "none"
 
 _Cluster = Annotated[str, database_option(role="The cluster", changes=True)]
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Check the change and describe it, but change nothing.")]
@@ -34,6 +36,15 @@ _DryRun = Annotated[bool, typer.Option("--dry-run", help="Check the change and d
 
 def _open_catalog(addresses: str, timeout: float) -> Catalog:
     return Catalog(split_location(addresses)[0], timeout=timeout)
+
+
+def _parse_quota(text: str) -> int:
+    """Return a quota in bytes, or 0 for no quota. The size 0 is refused, because it could mean either extreme."""
+    if text == NO_QUOTA:
+        return 0
+    if not 0 < (size := parse_size(text)) < 1 << 63:
+        raise CommandError(f"invalid quota {text!r}: give a size such as 10G, or {NO_QUOTA}", 2)
+    return size
 
 
 def _print_change(reply: pb.DatabasesReply, text: str, fields: dict[str, Any], as_json: bool) -> None:
@@ -51,6 +62,9 @@ def create(
     ],
     addresses: _Cluster = DEFAULT_ADDRESSES,
     if_missing: Annotated[bool, typer.Option("--if-missing", help="Skip the names that already exist.")] = False,
+    quota: Annotated[
+        str, typer.Option(metavar="SIZE", help="Limit what each new database may store, such as 10G.")
+    ] = NO_QUOTA,
     dry_run: _DryRun = False,
     as_json: JsonOption = False,
     timeout: LeaderTimeout = 30.0,
@@ -62,7 +76,7 @@ def create(
     catalog = _open_catalog(addresses, timeout)
     names = list(dict.fromkeys(names))
     known = {DEFAULT_DATABASE, *(each.name for each in catalog.list().databases)} if if_missing else set()
-    reply = catalog.create(names, if_missing=if_missing, dry_run=dry_run)
+    reply = catalog.create(names, if_missing=if_missing, quota=_parse_quota(quota), dry_run=dry_run)
     verb = "would create" if dry_run else "created"
     _print_change(
         reply,
@@ -83,7 +97,7 @@ def list_(
     as_json: JsonOption = False,
     timeout: NodeTimeout = 2.0,
 ) -> None:
-    """List the databases with their size, last commit, clients and backup age. Sizes are approximate."""
+    """List the databases with their size, quota, last commit, clients and backup age. Sizes are approximate."""
     statuses = query_cluster(addresses and split_database(addresses)[0], timeout)
     if all(status.reply is None for status in statuses):
         reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)
@@ -97,6 +111,38 @@ def list_(
         print_json({"databases": [database_as_json(each) for each in databases]})
     else:
         print_database_table(databases, Console())
+
+
+@database_app.command("quota")
+@cli_command
+def set_quotas(
+    settings: Annotated[
+        list[str], typer.Argument(metavar="NAME=SIZE...", help="Such as shop=20G. shop=none removes the quota.")
+    ],
+    addresses: _Cluster = DEFAULT_ADDRESSES,
+    as_json: JsonOption = False,
+    timeout: LeaderTimeout = 30.0,
+) -> None:
+    """Change how much a database may store, counting its history, blobs, metadata and uploads.
+
+    Past its quota, a database refuses commits. Reads and packs continue.
+    """
+    quotas = {}
+    for setting in settings:
+        name, equals, size = setting.partition("=")
+        if not (name and equals):
+            raise CommandError(f"invalid setting {setting!r}: write NAME=SIZE, such as shop=20G", 2)
+        quotas[name] = _parse_quota(size)
+    catalog, combined = _open_catalog(addresses, timeout), pb.DatabasesReply()
+    for name, quota in quotas.items():  # Check all names first, so that a misspelled name changes nothing.
+        catalog.set_quota(name, quota, dry_run=True)
+    for name, quota in quotas.items():
+        combined.warnings.extend(catalog.set_quota(name, quota).warnings)
+    lines = [
+        f"{name} has a quota of {format_size(quota)}" if quota else f"{name} has no quota"
+        for name, quota in quotas.items()
+    ]
+    _print_change(combined, "\n".join(lines), {"quotas": quotas}, as_json)
 
 
 @database_app.command()

@@ -1,0 +1,131 @@
+"""Quotas: what counts toward them, what they refuse, and who is exempt."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+
+import pytest
+import ZODB
+from raftstorage.client import QuotaExceeded
+from raftstorage.client.cluster.catalog import CatalogRefused
+from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.quota import MIN_MARGIN_BYTES, is_exempt
+from raftstorage.proto import storage_pb2 as pb
+from transaction.interfaces import TransientError
+from ZODB.blob import Blob
+from ZODB.FileStorage import FileStorage
+
+from tests.support.wire import WireSession, chunk, commit
+from tests.unit.node.databases import Hosting, read, start_nodes, write
+
+QUOTA = 1 << 20
+LIMIT = QUOTA + MIN_MARGIN_BYTES
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with start_nodes(tmp_path_factory.mktemp("quotas"), 1) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def hosting(nodes):
+    with Hosting(nodes) as hosting:
+        hosting.catalog.create(["shop"], quota=QUOTA)
+        yield hosting
+    hosting.catalog.drop("shop", force=True)
+
+
+@pytest.fixture
+def session(hosting):
+    with closing(WireSession(hosting.channel(), "shop")) as session:
+        yield session
+
+
+def status(hosting):
+    return next(each for each in hosting.catalog.list().databases if each.name == "shop")
+
+
+@pytest.mark.parametrize("size", [50_000, 400_000], ids=["small", "in parts"])
+def test_an_endless_writer_stops_at_its_quota_until_it_packs(hosting, size):
+    shop = hosting.database("shop")
+    with pytest.raises(QuotaExceeded, match=r"'shop'.* quota of 1\.0 MiB") as refusal:
+        for number in range(100):
+            write(shop, data=os.urandom(size), number=number)
+    assert not isinstance(refusal.value, TransientError)
+    assert LIMIT - 2 * size < status(hosting).bytes <= LIMIT
+    assert read(shop)["number"] == number - 1
+    write(hosting.database(), data=os.urandom(size))
+    shop.pack(time.time() + 1)
+    assert size < status(hosting).bytes < size + 400
+    write(shop, data=os.urandom(size))
+
+
+def test_blobs_get_no_margin_and_can_be_deleted_past_the_quota(hosting, tmp_path):
+    shop = hosting.database("shop", blob_dir=str(tmp_path))
+    write(shop, picture=Blob(bytes(900_000)))
+    assert 900_000 < status(hosting).bytes < 901_000
+    write(shop, text=bytes(200_000))
+    with pytest.raises(QuotaExceeded):
+        write(shop, other=Blob(b"x"))
+    write(shop, picture=None, text=None)
+    shop.pack(time.time() + 1)
+    write(shop, other=Blob(bytes(900_000)))
+
+
+def test_metadata_and_uploads_count_also_after_a_restart(hosting, session):
+    assert session.call(commit=commit(description=bytes(60_000))).committed.tid
+    refusals = [session.call(blob_chunk=chunk(bytes(400_000))).failure for _ in range(3)]
+    assert [each.over_quota for each in refusals] == [False, False, True]
+    assert "Uncommitted uploads" in refusals[-1].message
+    size = status(hosting).bytes
+    assert 860_000 < size < 861_000
+    hosting.nodes.stop(1)
+    hosting.nodes.start(1)
+    assert (status(hosting).bytes, status(hosting).quota) == (size, QUOTA)
+
+
+def test_offloaded_blobs_count(hosting, session):
+    hosting.nodes.nodes[1].driver.databases.engines[
+        status(hosting).number
+    ].tier.total_bytes = LIMIT  # a mock offload
+    assert status(hosting).offloaded_bytes == LIMIT
+    assert session.call(commit=commit()).failure.over_quota
+
+
+def test_votes_reserve_space_and_a_refusal_is_final(hosting, session):
+    votes = [commit(records=[{"oid": oid.to_bytes(8), "data": bytes(250_000)}]) for oid in range(9)]
+    assert [session.call(vote=each).failure.over_quota for each in votes] == [False] * 8 + [True]
+    session.call(abort={"transaction_id": votes[0]["transaction_id"]})
+    assert session.call(commit=votes[8]).failure.over_quota, "a delayed copy of a refused request was committed"
+    assert session.call(commit=votes[8] | {"transaction_id": os.urandom(16)}).committed.tid
+    hosting.catalog.set_quota("shop", 1)
+    for _ in range(2):  # Neither a voted nor a committed transaction is refused when it is sent again.
+        assert session.call(commit=votes[1]).committed.tid
+
+
+def test_the_error_names_what_keeps_a_pack_from_freeing_space(hosting, session):
+    session.call(subscribe={"name": "nightly", "tid": bytes(8)})
+    session.call(keep_garbage=pb.KeepGarbage())
+    shop = hosting.database("shop")
+    with pytest.raises(QuotaExceeded, match=r"'nightly'.*keep-garbage"):
+        write(shop, data=bytes(LIMIT))
+    hosting.catalog.set_quota("shop", 0)
+    write(shop, data=bytes(LIMIT))
+    assert "already uses more" in hosting.catalog.set_quota("shop", QUOTA).warnings[0]
+
+
+def test_a_restore_is_exempt_unless_a_tenant_runs_it(hosting, tmp_path):
+    with closing(ZODB.DB(FileStorage(str(tmp_path / "Data.fs"), blob_dir=str(tmp_path / "source")))) as source:
+        write(source, large=Blob(bytes(LIMIT)))
+        write(source, small=Blob(b"x"))
+        hosting.storage("shop", blob_dir=str(tmp_path / "target")).copyTransactionsFrom(source.storage)
+    assert status(hosting).bytes > LIMIT
+    assert not is_exempt(Caller("shop", frozenset({"writer/shop"})), restores=True)
+
+
+def test_the_default_database_cannot_have_a_quota(hosting):
+    with pytest.raises(CatalogRefused, match="named database"):
+        hosting.catalog.set_quota("1", QUOTA)
