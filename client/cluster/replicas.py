@@ -43,7 +43,7 @@ from .invalidations import InvalidationQueue
 from .loop import Result
 from .metrics import ConnectionStats, Metrics
 from .runner import FlowRunner, abort_flow
-from .session import REFUSALS, Connection, Dial, dial
+from .session import REFUSALS, Connection, Dial, Redirect, dial
 from .site_watcher import OtherSite, SiteWatcher
 
 log = logging.getLogger(__name__)
@@ -54,6 +54,8 @@ CHECK_INTERVAL_SECONDS = 0.5
 #: The client reconnects if no connected replica has applied the client's latest transaction for this long. After
 #: an ordinary failover, the followers apply the transaction sooner than this.
 MAX_LAG_SECONDS = 1.0
+#: The client logs a warning when it has had no leader for this long, which is longer than a normal election.
+NO_LEADER_WARNING_SECONDS = 5.0
 ROLLED_BACK_MESSAGE = (
     "the cluster was rolled back, or failed over to a site that may be missing commits, during this transaction"
 )
@@ -125,6 +127,8 @@ class Replicas:
         self._checker: asyncio.TimerHandle | None = None
         self._started = False  # whether the invalidation queue has its starting tid
         self._lagging_since = environment.loop.time()  # last time a reachable replica had the latest tid
+        self._leader_seen = environment.loop.time()
+        self._warned_about_leader = False
         self._closed = False
         self._error_type: type[ClusterError] | None = None  # set by `fail`; every later call raises it
         self._error_message = ""
@@ -221,11 +225,32 @@ class Replicas:
     def _check(self) -> None:
         self._checker = self._loop.call_later(CHECK_INTERVAL_SECONDS, self._check)
         now = self._loop.time()
-        for connection in (*self.connections.values(), *self._watcher_connections()):
+        leader, is_all_silent = self.table.leader(), all(each.suspect for each in self.table.connected())
+        for connection in self.connections.values():
+            connection.check(now, is_needed=is_all_silent or connection.replica is leader)
+        for connection in self._watcher_connections():
             connection.check(now)
+        self._check_leader(now, leader)
         self._check_lag(now)
         self.catch_up.update()  # a replica may have become suspect, or responsive again
         self._checked()
+
+    def _check_leader(self, now: float, leader: Replica | None) -> None:
+        """Log once per outage that there is no leader, because a framework may hide the exceptions that say so."""
+        if self._error_type is not None or self._permanent_error() is not None:
+            return  # a leader would not help
+        is_missing = leader is None or not (leader.connected or self._read_only)
+        if not (is_missing and self._started):
+            if self._warned_about_leader:
+                log.info("the cluster has a leader again")
+            self._leader_seen, self._warned_about_leader = now, False
+        elif now - self._leader_seen > NO_LEADER_WARNING_SECONDS and not self._warned_about_leader:
+            self._warned_about_leader = True
+            log.warning(
+                "no leader for %.0f s, so commits and linearizable transactions wait or fail%s. "
+                "Run `raftstorage status`",
+                now - self._leader_seen, retry.explain_leader(self.table),
+            )  # fmt: skip
 
     def _check_lag(self, now: float) -> None:
         """Reconnect if no connected replica has the client's latest transaction, which only a lost node had.
@@ -503,6 +528,8 @@ class Replicas:
         if isinstance(error, REFUSALS):
             # Store a copy without the traceback, which would keep the gRPC channel alive and reconnecting.
             self.refused[connection.replica.address] = type(error)(str(error))
+        elif isinstance(error, Redirect) and not self.table.connected():
+            self._dial_members(pb.Leader(members=error.members))
         if (permanent := self._permanent_error()) is not None:  # fail now, because retrying would not help
             for runner in list(self._runners):
                 runner.fail(type(permanent)(str(permanent)))

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import re
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Any, Protocol
@@ -41,12 +41,19 @@ log = logging.getLogger(__name__)
 EOF = grpc.aio.EOF  # type: ignore[attr-defined]
 
 HANDSHAKE_TIMEOUT_SECONDS = 3.0  # counted from the first packet, so DNS resolution is excluded
+#: A node that accepts connections but responds too late is slow. Its handshake timeout doubles, up to this factor.
+MAX_HANDSHAKE_TIMEOUT_FACTOR = 4
 #: How long a replica may be silent before it is probed: PROBE_AFTER_SECONDS while requests are in flight, and
 #: PROBE_IDLE_SECONDS otherwise.
 PROBE_AFTER_SECONDS, PROBE_IDLE_SECONDS = 1.0, 10.0
 #: If a probe gets no response, the client prefers other replicas after SUSPECT_AFTER_SECONDS, and reconnects after
 #: RESET_AFTER_SECONDS.
 SUSPECT_AFTER_SECONDS, RESET_AFTER_SECONDS = 1.0, 5.0
+#: Replaces RESET_AFTER_SECONDS if no other replica could take over the requests. Reconnecting to a node that is
+#: only slow would discard its work in progress each time, so that no request would ever finish.
+RESET_NEEDED_AFTER_SECONDS = 60.0
+#: The minimum time between two warnings that a node does not respond.
+SILENCE_WARNING_SECONDS = 60.0
 #: How long to keep waiting on a silent connection once the node has responded on a new connection. A node that was
 #: only stalled responds on the old connection within this time.
 STALL_GRACE_SECONDS = 1.0
@@ -58,6 +65,14 @@ REFUSALS = (ProtocolMismatch, WrongCluster, AccessDenied, NoSuchDatabase)
 
 #: The boilerplate that gRPC puts before the cause of a failed connection attempt.
 _GRPC_ERROR_PREFIX = re.compile(r"^failed to connect to all addresses; last error: [A-Z_]+: ")
+
+
+class Redirect(ClusterError):
+    """The node cannot accept the session without a leader. The `members` that it knows may be able to."""
+
+    def __init__(self, message: str, members: Sequence[pb.Member]) -> None:
+        super().__init__(message)
+        self.members = members
 
 
 class MultipartCall:
@@ -240,6 +255,8 @@ class Connection:
         self._loop = loop
         self._dial = dial
         self._warned_unreachable = False
+        self._next_silence_warning = 0.0
+        self._handshake_timeout = HANDSHAKE_TIMEOUT_SECONDS
 
     def start(self) -> None:
         self._runner = self._loop.create_task(self._run())
@@ -306,10 +323,10 @@ class Connection:
         if self._calls.pop(request_id, None) is not None:
             self.replica.in_flight -= 1
 
-    def check(self, now: float) -> None:
+    def check(self, now: float, *, is_needed: bool = False) -> None:
         """Check liveness: probe a silent replica, then mark it as suspect, and finally reconnect.
 
-        Called twice per second.
+        Called twice per second. `is_needed` means that no other replica could take over this replica's requests.
         """
         if not self.replica.connected or self._session is None:
             return
@@ -317,35 +334,49 @@ class Connection:
             before, self._bytes_moved = self._bytes_moved, self._grpc_call.transfer_progress()
             if self._bytes_moved[0] > before[0] > 0 or self._bytes_moved[1] > before[1] > 0:
                 self._record_activity()  # a large message is making progress
+        reset_after = RESET_NEEDED_AFTER_SECONDS if is_needed else RESET_AFTER_SECONDS
         if self._probe_sent is None:
             limit = PROBE_AFTER_SECONDS if self._calls or self.replica.has_direct_waiter else PROBE_IDLE_SECONDS
             if now - self._last_received > limit:
                 self._probe_sent = now
                 self.send(Call("load_before", pb.LoadBefore(oid=Z64, before=next_tid(Z64))), None)
-        elif now - max(self._probe_sent, self._last_part_sent) > RESET_AFTER_SECONDS:
+        elif now - max(self._probe_sent, self._last_part_sent) > reset_after:
             log.warning("node at %s does not respond; reconnecting", self.replica.address)
             self._session.cancel()
         elif now - self._probe_sent > SUSPECT_AFTER_SECONDS and not self.replica.suspect:
-            log.warning("node at %s does not respond", self.replica.address)
+            if now >= self._next_silence_warning:
+                self._next_silence_warning = now + SILENCE_WARNING_SECONDS
+                log.warning("node at %s does not respond", self.replica.address)
             self.replica.suspect = True
-            self._probe_task = self._loop.create_task(self._probe_new_connection())
+            if self._probe_task is not None:
+                self._probe_task.cancel()
+            self._probe_task = self._loop.create_task(self._probe_new_connections())
 
-    async def _probe_new_connection(self) -> None:
+    async def _probe_new_connections(self) -> None:
         """Reconnect if the node responds on a new connection, which shows that the current connection is dead."""
-        hello = self._owner.hello()
-        hello.after_tid = b""
+        while self.replica.suspect:
+            seconds = await self._time_new_handshake()
+            # A node that was slow to respond on the new connection gets as much time again on the old one.
+            await asyncio.sleep(STALL_GRACE_SECONDS + (seconds or 0.0))
+            if seconds is not None and self.replica.suspect:
+                log.warning("the connection to %s is dead; reconnecting", self.replica.address)
+                self.reset()
+                return
+
+    async def _time_new_handshake(self) -> float | None:
+        """Return how many seconds the node takes to respond on a new connection, or None if it does not."""
         try:
+            hello = self._owner.hello()
+            hello.after_tid = b""
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS), self._dial(self.replica.address) as stream:
+                started = self._loop.time()
                 try:
                     await self._send_hello(stream, hello)
                 finally:
                     stream.cancel()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError, EOFError, AccessDenied):
-            return
-        await asyncio.sleep(STALL_GRACE_SECONDS)
-        if self.replica.suspect:
-            log.warning("the connection to %s is dead; reconnecting", self.replica.address)
-            self.reset()
+            return None
+        return self._loop.time() - started
 
     def reset(self) -> None:
         """Reconnect immediately, by closing the current stream or by cutting the backoff short."""
@@ -399,7 +430,11 @@ class Connection:
         multipart_calls, self._multipart_calls = self._multipart_calls, deque()
         calls, self._calls = self._calls, {}
         reason = "the connection was lost" if was_connected else self.replica.last_error
-        if error is not None:
+        timeout, self._handshake_timeout = self._handshake_timeout, HANDSHAKE_TIMEOUT_SECONDS
+        if isinstance(error, TimeoutError):
+            reason = f"no response in {timeout:.0f} s"
+            self._handshake_timeout = min(2 * timeout, MAX_HANDSHAKE_TIMEOUT_FACTOR * HANDSHAKE_TIMEOUT_SECONDS)
+        elif error is not None:
             reason = _describe_cause(error, self.replica.address)
         if was_connected:
             log.info("lost the connection to the node at %s: %s", self.replica.address, _summarize_error(error))
@@ -417,7 +452,7 @@ class Connection:
         async with self._dial(self.replica.address) as stream:
             writer: asyncio.Task[None] | None = None
             try:
-                async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+                async with asyncio.timeout(self._handshake_timeout):
                     await self._handshake(stream)
                 writer = self._loop.create_task(self._write(stream))
                 if isinstance(stream, ClientCall):
@@ -549,6 +584,8 @@ def _handshake_error(address: str, failure: pb.Failure) -> ClusterError:
         return NoSuchDatabase(text)
     if failure.reason == pb.READ_ONLY:
         return AccessDenied(text)
+    if failure.reason == pb.NOT_LEADER:
+        return Redirect(text, failure.leader.members)
     return ClusterError(text)
 
 
@@ -563,8 +600,6 @@ def _check_database(address: str, hello: pb.Hello, welcome: pb.Welcome) -> None:
 
 def _describe_cause(error: BaseException, address: str) -> str:
     """Return why a stream failed, without the address, which the caller's message already includes."""
-    if isinstance(error, TimeoutError):
-        return f"no response in {HANDSHAKE_TIMEOUT_SECONDS:.0f} s"
     if isinstance(error, grpc.aio.AioRpcError) and error.details():
         return _GRPC_ERROR_PREFIX.sub("", error.details() or "").removeprefix(f"{address}: ")
     return _summarize_error(error).removeprefix(address).lstrip(": ")

@@ -99,7 +99,7 @@ def leader_timeout_error(failure: pb.Failure, kind: str, table: ReplicaTable | N
     if failure.reason == pb.READ_ONLY:
         return RequestRefused(failure)
     return ClientDisconnected(
-        f"no leader answered {kind} in time{_explain_leader(table) if table is not None else ''}"
+        f"no leader answered {kind} in time{explain_leader(table) if table is not None else ''}"
     )
 
 
@@ -127,7 +127,7 @@ def describe_disconnected(table: ReplicaTable) -> str:
     return ", ".join(f"{replica.address} ({replica.last_error or 'no answer yet'})" for replica in lost)
 
 
-def _explain_leader(table: ReplicaTable) -> str:
+def explain_leader(table: ReplicaTable) -> str:
     """Return a message suffix that explains why the leader did not respond, or "" if no problem is known."""
     leader = table.leader()
     if leader is None:

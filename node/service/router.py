@@ -95,15 +95,18 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
             first = await _read_first_batch(request_iterator, context)
             if first is None:
                 return
-            number = await self._select(_hello_of(first), context)
+            number = await self._select(_hello_of(first))
+            if number is None:
+                await self._redirect(first, context)
+                return
         finally:
             self._unrouted -= 1
         # The service takes the batch out of the list, so that no frame keeps it for the life of the session.
         received, first = [first], None
         await self.services.get(number, self.default).serve_session(request_iterator, context, received)
 
-    async def _select(self, hello: pb.Hello, context: Context) -> int:
-        """Return the number of the database that `hello` selects, or 0 if it selects none.
+    async def _select(self, hello: pb.Hello) -> int | None:
+        """Return the number of the database that `hello` selects, 0 if it selects none, or None if unknown.
 
         This node may not have applied the latest change of the catalog, so it first catches up with the leader,
         unless the client already uses the database that the name selects. Without a leader, a new client still
@@ -124,10 +127,22 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
                 await self._driver.read_barrier(HANDSHAKE_WAIT_SECONDS)
             except (LeadershipLost, TimeoutError):
                 if hello.cluster_id or caller.is_scoped or not isinstance(found, Selection):
-                    reason = f"cannot look up the database {requested.name!r}: no leader responds"
-                    await context.abort(grpc.StatusCode.UNAVAILABLE, reason)
+                    return None
             found = select_database(self._driver.databases.catalog, requested, caller)
         return found.row.number if isinstance(found, Selection) else 0
+
+    async def _redirect(self, first: Batch, context: Context) -> None:
+        """Refuse a Hello that needs a leader, and list the members, because the client may know only this node."""
+        driver = self._driver
+        why = "this node was removed from the cluster" if driver.was_removed else "no leader responds"
+        name = RequestedName.from_hello(_hello_of(first)).name
+        members = [pb.Member(node_id=each.node_id, address=each.address) for each in driver.membership.members]
+        failure = pb.Failure(
+            reason=pb.NOT_LEADER,
+            message=f"cannot look up the database {name!r}: {why}",
+            leader=pb.Leader(members=members),
+        )
+        await context.write(pb.EventBatch(events=[pb.Event(id=next(iter(first.requests)).id, failure=failure)]))
 
     # The name is defined in storage.proto.
     async def Calls(self, requests: ServerCall, context: ServerCall) -> None:  # noqa: N802

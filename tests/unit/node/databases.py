@@ -47,11 +47,9 @@ class Hosting(ExitStack):
     def handshake(self, access: CommandAccess = False, node: int = 0, **fields: Any) -> pb.Event:
         """Like `handshake_once`, but retry as a client does while the node waits too long for the leader."""
         while True:
-            try:
-                return self.handshake_once(access, node, **fields)
-            except grpc.RpcError as error:
-                if "no leader responds" not in error.details():
-                    raise
+            event = self.handshake_once(access, node, **fields)
+            if event.failure.reason != pb.NOT_LEADER:
+                return event
 
     def handshake_once(self, access: CommandAccess = False, node: int = 0, **fields: Any) -> pb.Event:
         """Send a Hello with exactly these optional fields, and return the response. The session then ends."""

@@ -249,8 +249,7 @@ def test_a_node_that_may_be_lagging_does_not_open_a_database_for_a_new_tenant(
     database_id = hosting.handshake(tenant, database="shop").welcome.cluster_id
     with monkeypatch.context() as patch:
         patch.setattr(secured.nodes.nodes[1].driver, "read_barrier", AsyncMock(side_effect=TimeoutError))
-        with pytest.raises(grpc.RpcError, match="no leader responds"):
-            hosting.handshake_once(tenant, database="shop")
+        assert "no leader responds" in hosting.handshake_once(tenant, database="shop").failure.message
         assert hosting.handshake_once(tenant, database="shop", cluster_id=database_id).HasField("welcome")
         assert hosting.handshake_once(everyone, database="shop").HasField("welcome")
 

@@ -43,6 +43,20 @@ def test_a_leader_that_cannot_be_reached_is_named_in_the_error_and_once_in_the_l
     storage.close()
 
 
+def test_a_missing_leader_is_logged_once_per_outage(
+    cluster: Any, storage: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, wait_for: Any
+) -> None:
+    monkeypatch.setattr("raftstorage.client.cluster.replicas.NO_LEADER_WARNING_SECONDS", 0.0)
+    monkeypatch.setattr("raftstorage.client.cluster.replicas.CHECK_INTERVAL_SECONDS", 0.001)
+    caplog.set_level(logging.INFO)
+    for outage in (1, 2):
+        cluster.lead(0)
+        wait_for(lambda n=outage: caplog.text.count("nodes know of no leader") >= n, "the warning")
+        cluster.lead(1)
+        wait_for(lambda n=outage: caplog.text.count("has a leader again") >= n, "the recovery")
+    assert caplog.text.count("nodes know of no leader") == 2
+
+
 def table(leader_id: int = 0) -> ReplicaTable:
     found = ReplicaTable()
     for number, address in enumerate(("a:1", "b:1", "c:1"), 1):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -83,6 +84,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "PROBE_AFTER_SECONDS", 0.1)
     monkeypatch.setattr(session, "SUSPECT_AFTER_SECONDS", 0.1)
     monkeypatch.setattr(session, "RESET_AFTER_SECONDS", 1000.0)
+    monkeypatch.setattr(session, "RESET_NEEDED_AFTER_SECONDS", 1000.0)
 
 
 def test_all_storages_of_a_process_leave_a_dead_connection(cluster: Any, proxy: Proxy) -> None:
@@ -148,3 +150,32 @@ def test_a_node_that_stalls_keeps_its_connections(
         if each._probe_task is not None:
             cluster.call_loop([asyncio.wait_for(asyncio.shield(each._probe_task), 30)])
     assert sessions == [each._session for each in replicas.connections.values()]
+
+
+@pytest.mark.parametrize(("silent", "reset"), [({1, 2}, {2}), ({1, 2, 3}, set())])
+def test_a_silent_node_keeps_its_connection_while_no_other_can_replace_it(
+    storage: Any, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any], silent: set[int], reset: set[int]
+) -> None:
+    """Node 1 is the leader. The probes' timestamps stand in for 30 s of silence."""
+    replicas = storage.cluster._replicas
+    wait_for(lambda: len(replicas.table.connected()) == 3, "all connections")
+    monkeypatch.setattr(session, "RESET_AFTER_SECONDS", 5.0)
+
+    def run_check() -> set[int]:
+        for each in replicas.connections.values():
+            if each.replica.node_id in silent:
+                each.replica.suspect, each._probe_sent, each._grpc_call = True, each._loop.time() - 30, None
+        replicas._checker.cancel()
+        replicas._check()
+        return {each.replica.node_id for each in replicas.connections.values() if each._session.cancelling()}
+
+    assert run_in_loop(run_check) == reset
+
+
+def test_the_handshake_timeout_grows_for_a_slow_node(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = cluster.nodes[1]
+    welcome = node._welcome
+    node._welcome = lambda *args: asyncio.get_running_loop().call_later(0.3, welcome, *args)
+    monkeypatch.setattr(session, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
+    with closing(ClientStorage(node.address)) as storage:
+        assert storage.is_connected()
