@@ -15,7 +15,9 @@ from typing import Any, Protocol, TypeVar
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
 
 from ..cluster import Cluster
-from .errors import InvalidRequest
+from ..cluster.admin import get_clock_and_site_role
+from ..zodb import POSException
+from .errors import InvalidRequest, zodb_errors
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +45,8 @@ class VoteGroups(dict[GroupKey, list[Vote]]):
         """Add a vote, and return its group with the key, or None if the transaction has no extension dictionary.
 
         The vote must keep `transaction` alive, because the key contains the dictionary's `id`. Raises
-        InvalidRequest if the group would have too many databases of one cluster to commit atomically.
+        InvalidRequest if the group would have too many databases of one cluster to commit atomically, and
+        ConflictError if a switchover has come between the votes.
         """
         extension = getattr(transaction, "__dict__", {}).get("extension")  # `.extension` might unpickle
         if type(extension) is not dict:
@@ -55,8 +58,30 @@ class VoteGroups(dict[GroupKey, list[Vote]]):
                 f"the transaction changes more than {MAX_JOINT_PARTICIPANTS} databases of one cluster, which "
                 "cannot be committed atomically. Nothing was committed. Split it into several transactions"
             )
+        if group and any(each.host_id != vote.host_id for each in group):
+            _require_no_switchover([*group, vote])
         group.append(vote)
         return key, group
+
+
+def _require_no_switchover(votes: list[Vote]) -> None:
+    """Raise ConflictError if votes are from different clusters, and a database has moved since its vote.
+
+    The databases may be in one cluster by now, and must then commit atomically, as they will in a retry.
+    """
+    if not any(each.cluster.site.lineage.promoted for each in votes):
+        return
+    for each in votes:
+        cluster = each.cluster
+        if not each.host_id:  # older nodes have no joint commits
+            continue
+        with zodb_errors():
+            role = get_clock_and_site_role(cluster)[1]  # ask the leader: the client may not have heard yet
+        if role.stopped or role.following or cluster.limits.host_id != each.host_id:
+            raise POSException.ConflictError(
+                f"cannot commit atomically: {cluster.location} moved to another site during the commit. Nothing "
+                "was committed. Retry the transaction"
+            )
 
 
 def in_same_cluster(vote: Vote, others: list[Vote]) -> list[Vote]:

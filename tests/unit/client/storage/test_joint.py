@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -308,6 +308,23 @@ def test_the_participants_are_those_of_the_vote(hosting: Hosting, names: list[st
 
     change_all(databases, _Vote("~", on_vote=mock_site_switch), value=1)
     assert databases[0].lastTransaction() == databases[1].lastTransaction()
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_a_switchover_between_the_votes_is_a_conflict(hosting: Hosting, names: list[str], is_fenced: bool) -> None:
+    """If the first database is not fenced, only the second has moved, and the two commit separately."""
+    databases = sorted((hosting.database(name) for name in names), key=lambda db: db.storage.sortKey())
+    first, second = (db.storage for db in databases)
+
+    def mock_site_switch() -> None:
+        if is_fenced:
+            set_site_role(first.cluster, pb.Stand(stop=pb.Stop(takeover=b"t" * 16, site="127.0.0.1:1")))
+        second.cluster.limits.host_id, second.cluster.site.lineage.promoted = "the other site", 1
+
+    with pytest.raises(ConflictError, match="moved to another site") if is_fenced else nullcontext():
+        change_all(databases, _Vote(first.sortKey() + "~", on_vote=mock_site_switch), value=1)
+    assert [read(db) for db in databases] == [{} if is_fenced else {"value": 1}] * 2
+    assert not tpc._votes
 
 
 def test_ctrl_c_between_the_finishes_leaves_both_committed(hosting: Hosting, names: list[str]) -> None:
