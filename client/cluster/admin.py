@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import BACKUP_STATUS_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import BACKUP_STATUS_LEVEL, HISTORY_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, resolve_now, tid_to_seconds, timestamp_tid
@@ -85,10 +85,14 @@ def pack(
     is_marked = gc_marker.is_or_was_marked(cluster)
     if is_marked:
         # Set the mark again in case it was undone, because this pack removes the old revisions that have it.
-        gc_marker.mark(cluster)
-    if collect is None:
-        collect = not is_marked
+        try:
+            gc_marker.mark(cluster)
+        except RequestRefused as refused:
+            if refused.reason != pb.NO_SUCH_OBJECT:  # a database without a root has the mark in its state
+                raise
     request = pb.Pack(pack_id=os.urandom(16), tid=tid, collect=collect, clock=timestamp_tid(now))
+    if collect is None:
+        request.collect = request.unless_marked = not is_marked  # the leader honours a mark that is set later
     call = Call("pack", request)
     started, wake = time.monotonic(), threading.Event()
     while True:
@@ -99,6 +103,18 @@ def pack(
         if state.phase == DONE or not wait:
             return state
         wake.wait(min(MAX_POLL_SECONDS, max(MIN_POLL_SECONDS, POLL_FRACTION * (time.monotonic() - started))))
+
+
+def record_gap(cluster: Cluster, tid: bytes) -> None:
+    """Record that the history before `tid` is incomplete, so that nobody reads a state that never existed.
+
+    This is a pack that collects no garbage and commits no transaction. It has taken effect when the call returns.
+    """
+    if cluster.supports_level(HISTORY_LEVEL):
+        if gc_marker.is_or_was_marked(cluster):
+            gc_marker.store_mark(cluster)
+        cluster.call_leader(Call("pack", pb.Pack(pack_id=os.urandom(16), tid=tid, is_gap=True)))
+        cluster.wait_for_replicas()
 
 
 class SiteRoleRefused(ClusterError):

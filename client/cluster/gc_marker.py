@@ -1,24 +1,27 @@
 """A mark that protects a database from garbage collection when another database refers to its objects.
 
-A database's own records do not show which objects another database needs. The mark is an attribute of the root
-mapping, so every copy of the data includes it, and ZODB preserves it too.
+A database's own records do not show which objects another database needs. Either of two forms counts:
+
+- Replicated state of the database, which no undo or pack removes. Backups and secondary sites copy it.
+- An attribute of the root mapping, which is all that older clients and nodes know, and all that a Data.fs holds.
 """
 
 from __future__ import annotations
 
 import os
-import zlib
 
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.payload import Record, make_body
 from raftstorage.client.routing.retry import Call
+from raftstorage.proto import HISTORY_LEVEL, KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import Z64, next_tid
 
 from .cluster import Cluster
 
 MAX_ATTEMPTS = 50
-MARK_ATTRIBUTE = b"_raftstorage_is_referred_to"
+MARK_ATTRIBUTE = KEEP_GARBAGE_ATTRIBUTE
 #: The description of the transaction that sets the mark.
 DESCRIPTION = b"another database refers to this one"
 HISTORY_PAGE_SIZE = 10_000
@@ -27,10 +30,29 @@ HISTORY_PAGE_SIZE = 10_000
 _MARK_OPCODES = b"X" + len(MARK_ATTRIBUTE).to_bytes(4, "little") + MARK_ATTRIBUTE + b"\x88s."
 
 
+def has_mark(cluster: Cluster) -> bool:
+    """Return whether the database's state has the mark. This takes one small read, and needs no leader."""
+    return cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size.keeps_garbage
+
+
+def store_mark(cluster: Cluster) -> bool:
+    """Set the mark in the database's state, which commits no transaction. Returns False if a node is too old."""
+    # Wait only for a new cluster's feature level to rise, and not for a level that an older cluster never reaches.
+    if not cluster.supports_level(HISTORY_LEVEL) or cluster.limits.level < KEEP_GARBAGE_LEVEL:
+        return False
+    cluster.call_leader(Call("keep_garbage", pb.KeepGarbage()))
+    return True
+
+
+def is_marked_root(record: bytes) -> bool:
+    """Return whether a record of the root object has the mark."""
+    return MARK_ATTRIBUTE in _unwrap(record)
+
+
 def is_marked(cluster: Cluster) -> bool:
     """Return whether the root has the mark. References that were created by older releases leave no mark."""
     try:
-        return MARK_ATTRIBUTE in _decompress(_load_root(cluster).data)
+        return is_marked_root(_load_root(cluster).data)
     except RequestRefused as refused:
         if refused.reason != pb.NO_SUCH_OBJECT:
             raise
@@ -38,8 +60,8 @@ def is_marked(cluster: Cluster) -> bool:
 
 
 def is_or_was_marked(cluster: Cluster) -> bool:
-    """Return whether the root has the mark, or had it until an undo or a revert restored an older root."""
-    if is_marked(cluster):
+    """Return whether the database has the mark in either form, or its root had the mark until an undo."""
+    if is_marked(cluster) or has_mark(cluster):
         return True
     last, before = cluster.read_point(), b""
     while True:
@@ -58,14 +80,19 @@ def is_or_was_marked(cluster: Cluster) -> bool:
 
 
 def mark(cluster: Cluster) -> bool:
-    """Set the mark in a separate transaction, unless it is already set.
+    """Set the mark in both forms, and return False if neither is possible.
 
-    Returns False if the root record cannot hold the mark. Raises RequestRefused if every attempt conflicts with
-    another change of the root.
+    Raises RequestRefused if there is no root, or if every attempt conflicts with another change of the root.
     """
+    is_in_root = _mark_root(cluster)
+    return store_mark(cluster) or is_in_root
+
+
+def _mark_root(cluster: Cluster) -> bool:
+    """Add the mark to the root in a separate transaction. Returns False if the record cannot hold the mark."""
     for left in reversed(range(MAX_ATTEMPTS)):
         root = _load_root(cluster)
-        if MARK_ATTRIBUTE in _decompress(root.data):
+        if is_marked_root(root.data):
             return True
         record = add_mark(root.data)
         if record is None:
@@ -88,7 +115,7 @@ def add_mark(record: bytes) -> bytes | None:
 
     Returns None if its state is not a dictionary or cannot be decoded.
     """
-    record = _decompress(record)
+    record = _unwrap(record)
     return (
         record[:-1] + _MARK_OPCODES
         if record[:1] == b"\x80" and record[1] < 4 and record[-2:] in (b"s.", b"u.")
@@ -109,12 +136,9 @@ def _load_root(cluster: Cluster) -> pb.Record:
     return cluster.load(Z64, next_tid(last), last)
 
 
-def _decompress(record: bytes) -> bytes:
-    """Undo zc.zlibstorage's compression.
-
-    The result can be stored, because that wrapper also reads plain records.
-    """
+def _unwrap(record: bytes) -> bytes:
+    """Undo a storage wrapper's encoding. The result can be stored, because wrappers also read plain records."""
     try:
-        return zlib.decompress(record[2:]) if record.startswith(b".z") else record
-    except zlib.error:  # a corrupt root must not prevent a pack
+        return unwrap(record)
+    except ValueError:  # a corrupt or oversized root must not prevent a pack
         return record

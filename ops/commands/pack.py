@@ -14,7 +14,7 @@ from raftstorage.ops.admin.databases import Outcome, run_on_databases
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import AllOption, ChangedDatabaseOption, JsonOption, LeaderTimeout, duration_option
-from raftstorage.ops.terminal import cli_command, print_result
+from raftstorage.ops.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import TIME_FORMAT_HELP
 from rich.console import Console
@@ -85,7 +85,7 @@ def keep_garbage(
     """
     try:
         with open_cluster(addresses, "keep-garbage", timeout, read_only=False) as cluster:
-            is_marked = gc_marker.mark(cluster)
+            is_marked, is_in_root = gc_marker.mark(cluster), gc_marker.is_marked(cluster)
     except RequestRefused as refused:
         if refused.reason == pb.NO_SUCH_OBJECT:
             raise CommandError(
@@ -96,5 +96,11 @@ def keep_garbage(
         raise CommandError(
             f"cannot mark {addresses}: its root record is encrypted or in an unsupported format. Always pack it "
             "with --no-collect"
+        )
+    if not is_in_root:
+        echo(
+            "warning: the root record is encrypted or in an unsupported format, so clients before 0.3.0 cannot "
+            "see the mark. They must pack with --no-collect",
+            err=True,
         )
     print_result(f"packs of {addresses} keep unreferenced objects from now on", {"keeps_garbage": True}, as_json)

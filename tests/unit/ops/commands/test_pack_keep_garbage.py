@@ -138,4 +138,5 @@ def test_a_dry_run_lists_classes_and_reports_unreadable_records(db_address):
         storage.tpc_vote(metadata)
         storage.tpc_finish(metadata)
     assert "garbage would not be collected" in run("pack", db_address, "--dry-run", status=3).stdout
-    assert "--no-collect" in run("keep-garbage", db_address, status=1).stderr
+    assert "--no-collect" in run("keep-garbage", db_address).stderr
+    assert "unreferenced objects would be kept" in run("pack", db_address, "--dry-run").stdout
