@@ -22,10 +22,11 @@ from raftstorage.client.routing.retry import (
     leader_timeout_error,
     retry_after_seconds,
 )
-from raftstorage.proto import PARTS_LEVEL
+from raftstorage.proto import HISTORY_LEVEL, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
 
-from ..cluster import Call, Cluster
+from ..cluster import Call, Cluster, admin
 from ..cluster.loop import Waiter
 from .blob_staging import BlobCopier
 from .errors import record_too_large, transaction_too_large
@@ -59,6 +60,9 @@ def restore_all(
     For `following`, see the Transaction message in storage.proto. If an error occurs, all transactions before the
     failing one have been restored.
 
+    The packed status means that the source lacks earlier revisions. The database is therefore packed to the end of
+    each run of such transactions. A secondary site learns about gaps from its replicator instead.
+
     Raises:
         RequestRefused: The cluster refused a transaction. The message includes its tid.
         RecordTooLarge, InvalidRequest: A transaction exceeds a limit. The message includes its tid.
@@ -70,36 +74,56 @@ def restore_all(
     window: deque[_PendingRestore] = deque()
     sender = _Sender(cluster, window)
     blobs = BlobCopier(cluster, other)
-    done = 0
-    volume = 0
+    done = volume = 0
     last = b""
+    gap_end = b"" if following else _find_unrecorded_gap(cluster)
+
+    def finish_oldest() -> None:
+        nonlocal done, volume, last
+        restored = sender.wait_for_oldest()
+        done, volume, last = done + 1, volume + restored.size, restored.tid
+        cluster.metrics.commits.inc()
+        if progress is not None:
+            progress(done, volume)
+
     source_error: Exception | None = None  # raised once all earlier transactions are restored
     source = iter(other.iterator())
-    more = True
-    while more or window:
-        while more and sender.has_capacity():
-            try:
-                transaction = next(source, None)
-                restore = None if transaction is None else _prepare(cluster, transaction, blobs, following)
-            except Exception as error:
-                source_error, restore = error, None
-            if restore is None:
-                more = False
-            else:
-                window.append(restore)
-                sender.send_new()
-        if window:
-            restored = sender.wait_for_oldest()
-            done += 1
-            volume += restored.size
-            last = restored.tid
-            cluster.metrics.commits.inc()
-            if progress is not None:
-                progress(done, volume)
+    while True:
+        try:
+            if (transaction := next(source, None)) is None:
+                break
+            restore = _prepare(cluster, transaction, blobs, following)
+        except Exception as error:
+            source_error = error
+            break
+        if transaction.status in ("p", b"p") and not following:
+            gap_end = max(gap_end, restore.tid)
+        elif b"" < gap_end < restore.tid:
+            # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
+            while window:
+                finish_oldest()
+            admin.record_gap(cluster, gap_end)
+            gap_end = b""
+        window.append(restore)
+        sender.send_new()
+        while not sender.has_capacity():
+            finish_oldest()
+    while window:
+        finish_oldest()
     if last:
         cluster.invalidations.wait_for(last, delivery_timeout)
     if source_error is not None:
         raise source_error
+    if gap_end:
+        admin.record_gap(cluster, gap_end)
+
+
+def _find_unrecorded_gap(cluster: Cluster) -> bytes:
+    """Return the last tid if an interrupted restore stopped at a packed transaction, or else b""."""
+    if cluster.limits.level < HISTORY_LEVEL or (last := cluster.read_point()) == Z64:
+        return b""
+    heads = cluster.read(Call("transaction_log", pb.TransactionLog(count=1, at_least=last)), last).heads
+    return next((each.tid for each in heads.transactions if each.status == b"p" and each.tid > heads.packed), b"")
 
 
 class _Sender:

@@ -10,6 +10,7 @@ from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.restore import restore_transactions
@@ -89,7 +90,8 @@ def _find_position(source: RestorePoint, target: Cluster) -> bytes:
 def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> bool:
     """Return whether `target` has every record that this restore writes up to the tid `last`.
 
-    A restore to a later time can skip revisions that were replaced by then, but that `source.point` needs.
+    A restore to a later time can skip revisions that were replaced by then, but that `source.point` needs. If
+    the restore has recorded a gap, only the revisions that were current at the end of the gap must be left.
     """
     archive = source.archive
     pages = TransactionReader(target, last, on_pack="raise").pages(next_tid(Z64), last, only_oids=True)
@@ -97,15 +99,23 @@ def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> 
     stored = ((tid, {record.oid for each in pieces for record in each.records}) for tid, pieces in transactions)
     saved_tid = stored_tid = Z64
     oids: set[bytes] = set()
+    packed, missing = SnapshotReader(target, last).last_pack_tid(), set[bytes]()
     for part in archive.manifest.restore_chain(source.point):
         for item in archive.segment(part).items(next_tid(part.after), last) if part.after < last else ():
             if isinstance(item, TransactionHeader):
                 saved_tid = item.tid
                 while stored_tid < saved_tid:
                     stored_tid, oids = next(stored, (MAX_TID, set()))
-            elif isinstance(item, Revision) and (stored_tid != saved_tid or item.oid not in oids):
-                return False
-    return True
+            elif isinstance(item, Revision):
+                is_stored = stored_tid == saved_tid and item.oid in oids
+                if saved_tid > packed:
+                    if not is_stored:
+                        return False
+                elif is_stored or item.data is None:
+                    missing.discard(item.oid)
+                else:
+                    missing.add(item.oid)
+    return not missing
 
 
 def _has_same_transaction(source: RestorePoint, target: Cluster, tid: bytes) -> bool:
@@ -115,7 +125,9 @@ def _has_same_transaction(source: RestorePoint, target: Cluster, tid: bytes) -> 
     if not parts or not archive.segment(parts[0]).find_header(tid):
         return False
     items = archive.segment(parts[0]).items(tid, tid)
-    saved = {hash((item.oid, item.data or b"")) for item in items if isinstance(item, Revision)}
+    saved = {hash((item.oid, item.data)) for item in items if isinstance(item, Revision) and item.data}
     pages = TransactionReader(target, tid, on_pack="raise").pages(tid, tid)
     records = (record for page in pages for each in page.transactions for record in each.records)
-    return saved == {hash((record.oid, record.data)) for record in records}
+    return saved == {
+        hash((record.oid, record.data)) for record in records if record.data
+    }  # packs remove deletions

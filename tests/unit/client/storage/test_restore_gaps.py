@@ -1,0 +1,52 @@
+"""A database that receives partial history refuses to read the times that it lacks."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import admin
+from raftstorage.client.storage.transaction_reader import CommittedTransaction
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+from ZODB.POSException import ReadConflictError
+from ZODB.utils import p64
+
+
+def source(statuses, first=1, failing_at=0):
+    """Return a mock storage with a transaction for each status. Each transaction changes the root."""
+
+    def iterator():
+        for number, status in enumerate(statuses, 1):
+            if number >= first:
+                records = [pb.StoredRecord(oid=Z64, data=b"%d" % number)]
+                yield CommittedTransaction(
+                    pb.CommittedTransaction(tid=p64(number), status=status.encode(), records=records)
+                )
+            if number == failing_at:
+                raise OSError("interrupted")
+
+    return SimpleNamespace(iterator=iterator)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "interrupted_after"),
+    [("   ", 0), (" p ", 0), ("p p ", 0), ("ppp", 0), (" p ", 2), (" p  ", 3), (" pp", 3)],
+)
+def test_history_starts_at_the_last_packed_transaction(tmp_path, statuses, interrupted_after):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        admin.subscribe(storage.cluster, "a backup that has read nothing", Z64)
+        if interrupted_after:
+            with pytest.raises(OSError, match="interrupted"):
+                storage.copyTransactionsFrom(source(statuses, failing_at=interrupted_after))
+        storage.copyTransactionsFrom(source(statuses, first=interrupted_after + 1))
+        start = statuses.rfind("p") + 1
+        assert (storage.lastPack(), storage.lastTransaction()) == (p64(start), p64(len(statuses)))
+        for number in range(1, len(statuses) + 1):
+            if number < start:
+                with pytest.raises(ReadConflictError):
+                    storage.loadAt(Z64, p64(number))
+            else:
+                assert storage.loadAt(Z64, p64(number))[0] == b"%d" % number
