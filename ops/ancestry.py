@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from raftstorage.client.backup.manifest import Archive
@@ -9,7 +10,7 @@ from raftstorage.client.backup.segment import Revision
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import Ancestry, Position, Presence, compare
+from raftstorage.proto.epochs import Ancestry, Position, Presence, compare, compare_epochs
 
 
 def read_position(cluster: Cluster) -> Position:
@@ -68,6 +69,17 @@ def compare_restore_point(archive: Archive, point: bytes, cluster: Cluster) -> A
         partial(find_in_both, archive, cluster),
         is_same_timeline=archive.manifest.history == cluster.history,
     )
+
+
+def describe_lost_change(copy: Position, source: Position, find: Callable[[bytes], Presence]) -> str:
+    """Name a change that a refused copy has and its source lacks. The arguments are those of `compare`."""
+    has_transactions = compare(copy.at(copy.last_tid), source, find) is Ancestry.ANCESTOR
+    return f"pack step {copy.pack_steps}" if has_transactions else f"transaction {copy.last_tid.hex()}"
+
+
+def is_rolled_back(earlier: Position, later: Position) -> bool:
+    """Return whether a source has lost changes between two readings of its position."""
+    return compare_epochs(earlier.recorded, later) in (Ancestry.AHEAD, Ancestry.DIVERGED)
 
 
 def timeline_ids(cluster: Cluster) -> set[str]:

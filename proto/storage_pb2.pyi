@@ -919,7 +919,7 @@ class Reached(_message.Message):
     def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage", "trouble")
+    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage", "trouble", "tenant")
     SITE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -933,6 +933,7 @@ class Standing(_message.Message):
     COMMON_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
     site: str
     following: bytes
     history: str
@@ -946,7 +947,8 @@ class Standing(_message.Message):
     common: bytes
     lineage: Lineage
     trouble: str
-    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ..., trouble: _Optional[str] = ...) -> None: ...
+    tenant: str
+    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ..., trouble: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class Lineage(_message.Message):
     __slots__ = ("origin", "promoted", "other", "whole", "oids", "without_ids")
@@ -1497,12 +1499,14 @@ class TierCommand(_message.Message):
     def __init__(self, tier: _Optional[_Union[Tier, _Mapping]] = ..., stamp: _Optional[int] = ...) -> None: ...
 
 class StandCommand(_message.Message):
-    __slots__ = ("stand", "stamp")
+    __slots__ = ("stand", "stamp", "tenant")
     STAND_FIELD_NUMBER: _ClassVar[int]
     STAMP_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
     stand: Stand
     stamp: int
-    def __init__(self, stand: _Optional[_Union[Stand, _Mapping]] = ..., stamp: _Optional[int] = ...) -> None: ...
+    tenant: str
+    def __init__(self, stand: _Optional[_Union[Stand, _Mapping]] = ..., stamp: _Optional[int] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class CollectCommand(_message.Message):
     __slots__ = ("pack_id", "oids", "last")

@@ -134,6 +134,7 @@ class Sites:
                 rejection = rejection or self._epochs.source_rejection(request.follow.position)
             if rejection:
                 return ApplyResult(index, rejection=rejection)
+            role.tenant = self._next_tenant(command, role)
             if role.following != self._state.site_role.following:
                 self._epochs.end_epoch(changes)
             if has_position:
@@ -145,7 +146,7 @@ class Sites:
         elif kind == "told":
             if not role.site or role.following or role.stopped or request.told != role.takeover:
                 return outcome
-            role.site = ""
+            role.site = role.tenant = ""
         elif not role.following:
             return ApplyResult(index, rejection="the cluster is not a secondary site")
         elif kind == "source":
@@ -253,6 +254,13 @@ class Sites:
         stopped.packs = packs if has_lineage else 0
         role.CopyFrom(stopped)
         return ""
+
+    def _next_tenant(self, command: pb.StandCommand, role: pb.Standing) -> str:
+        """Return `Standing.tenant` for the new `role`: the latest caller that named the other site decides."""
+        if not role.site:
+            return ""
+        is_named = role.site in (command.stand.follow.site, command.stand.stop.site)
+        return command.tenant if is_named else self._state.site_role.tenant
 
     def _next_lineage(self, command: pb.StandCommand) -> pb.Lineage:
         """Return the lineage after an accepted Follow, Open or Stop. Call this before the new role is stored."""

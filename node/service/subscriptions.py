@@ -7,6 +7,7 @@ role says whether this cluster is itself a primary or a secondary site.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.sites import MAX_SITE_ADDRESS_LENGTH
@@ -23,6 +24,7 @@ from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
     KEEP_GARBAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
+    SITE_TENANT_LEVEL,
     SITES_LEVEL,
     SUBSCRIPTION_OWNERS_LEVEL,
     SUBSCRIPTIONS_LEVEL,
@@ -152,13 +154,17 @@ class SubscriptionHandlers:
 
         Call this only on a ready leader.
         """
+        caller = responder.session.caller
+        tenant = sanitize_text(caller.name or "(unnamed)") if caller.is_scoped else ""
         if self._level() < SITES_LEVEL:
             responder.reject(unsupported("secondary sites"))
         elif request.WhichOneof("news") is None:
-            responder(self._site_role_event())
+            responder(self._site_role_event(tenant))
         elif not self._admission.reject_write(responder, WriteKind.VOTED):
             command = pb.StandCommand(stand=request, stamp=self._stamp())
-            self._propose(pb.Command(stand=command), responder, self._site_role_event)
+            if self._level() >= SITE_TENANT_LEVEL:
+                command.tenant = tenant
+            self._propose(pb.Command(stand=command), responder, partial(self._site_role_event, tenant))
 
     def keep_garbage(self, request: pb.KeepGarbage, responder: Responder) -> None:
         """Set the keep-garbage mark. Call this only on a ready leader."""
@@ -187,8 +193,11 @@ class SubscriptionHandlers:
     def _pack_event(self) -> pb.Event:
         return pb.Event(pack=self._driver.engine.packs.pack_state())
 
-    def _site_role_event(self) -> pb.Event:
-        return pb.Event(standing=self._driver.engine.site_role)
+    def _site_role_event(self, tenant: str) -> pb.Event:
+        event = pb.Event(standing=self._driver.engine.site_role)
+        if tenant and event.standing.tenant == tenant:
+            event.standing.tenant = ""
+        return event
 
     def _propose(self, command: pb.Command, responder: Responder, make_event: Callable[[], pb.Event]) -> None:
         try:

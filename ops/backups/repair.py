@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from raftstorage.client.backup.manifest import BLOBS, SEGMENTS, Archive, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError, Missing, Unavailable
+from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups.source_site import check_history
 from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
 
@@ -79,7 +80,7 @@ class FileCheck:
 
     def _rewrite_segment(self, part: SegmentInfo) -> None:
         archive, cluster = self._archive, self._cluster
-        check_history(archive, cluster, cluster.read_point())
+        check_history(archive, cluster, read_position(cluster))
         found = rebuild_segment(archive, cluster, part)
         if found:
             archive.publish(lambda old: archive.replace_segments(old, [part], found))
@@ -97,7 +98,7 @@ class FileCheck:
         lost = {digest for digest, size in sizes.items() if not self._exists(blob_name(digest), size)}
         if not lost:
             return
-        check_history(archive, cluster, cluster.read_point())
+        check_history(archive, cluster, read_position(cluster))
         for part in self._segments_with_blobs():
             if any(digest in lost for digest, _ in archive.segment(part).blobs()):
                 self.repair_segment(part)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftstorage.client.backup.manifest import Archive, Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.admin import get_clock_and_site_role
-from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.ops.ancestry import (
+    describe_lost_change,
+    find_in_cluster,
+    is_backup_of,
+    read_position,
+)
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
 
@@ -29,6 +36,8 @@ class SourceState(NamedTuple):
     #: The leader's clock, in seconds since 1970.
     clock: float
     role: pb.Standing
+    #: The cluster's position, if the backup is proven to be an earlier state of it. Otherwise NO_POSITION.
+    position: Position = NO_POSITION
 
     @property
     def complete_at(self) -> float:
@@ -63,7 +72,8 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
     """Query the cluster's state, and check that the backup can continue from it (see `check_history`)."""
     # The time is read first, so that every transaction committed up to then is at or below the read point.
     clock, role = get_clock_and_site_role(cluster)
-    point = cluster.read_point()
+    position = read_position(cluster)
+    point = position.last_tid
     if cluster.site.role.stopped:  # the site may have been fenced since the first request
         role = cluster.site.role
     source = SourceState(point, clock, role)
@@ -78,8 +88,7 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
             f"cannot back up this secondary site yet: it has no consistent state until it has caught up with "
             f"{role.site}. Wait, or back up the primary site"
         )
-    check_history(archive, cluster, point)
-    return source
+    return source._replace(position=check_history(archive, cluster, position))
 
 
 def database_names(cluster: Cluster) -> set[str]:
@@ -90,14 +99,15 @@ def database_names(cluster: Cluster) -> set[str]:
 def require_same_database(archive: Archive, cluster: Cluster) -> None:
     """Raise BackupError if the archive is a backup of another database."""
     manifest = archive.manifest
-    if manifest.history and cluster.history and not database_names(cluster) & {manifest.history, manifest.origin}:
+    if manifest.history and cluster.history and not is_backup_of(archive, cluster):
         raise BackupError(f"{archive.store.name} contains a backup of another database: use an empty location")
 
 
-def check_history(archive: Archive, cluster: Cluster, point: bytes) -> None:
-    """Check that the cluster, whose latest transaction is `point`, has everything that is in the backup.
+def check_history(archive: Archive, cluster: Cluster, position: Position) -> Position:
+    """Check that the backup is an earlier state of the cluster at `position`. Any site of the database qualifies.
 
-    Any site of the same database qualifies if it has the backup's last transaction.
+    Returns:
+        `position`, or NO_POSITION if the backup continues without proof, as it would under an older release.
 
     Raises:
         BackupError: The backup belongs to another database, or the timelines have diverged.
@@ -110,34 +120,25 @@ def check_history(archive: Archive, cluster: Cluster, point: bytes) -> None:
             f"cannot continue the backup in {location}: it was continued from a site that was promoted after "
             "this site's primary. Run the backup with --from naming the current primary site"
         )
-    if not archive.exists:
-        return
-    last = manifest.last
-    if site.role.following and point < last:
+    find = partial(find_in_cluster, cluster)
+    ancestry = compare(manifest.position, position, find, is_same_timeline=_is_same_timeline(manifest, cluster))
+    if ancestry in (Ancestry.ANCESTOR, Ancestry.ASSUMED):
+        return position if ancestry is Ancestry.ANCESTOR else NO_POSITION
+    lost = describe_lost_change(manifest.position, position, find)
+    if ancestry is Ancestry.AHEAD and site.role.following:
         raise Unavailable(
             f"cannot continue the backup in {location}: this secondary site has not received its last "
-            f"transaction {last.hex()} from {site.role.site}. Wait, or back up the primary site"
+            f"{lost} from {site.role.site}. Wait, or back up the primary site"
         )
-    page = next(
-        TransactionReader(cluster, min(point, last), on_pack="continue").pages(last, last, only_oids=True), None
-    )
-    if page is not None and any(each.tid == last for each in page.transactions):
-        return
-    may_be_packed = page is not None and page.packed >= last
-    if may_be_packed and _is_same_timeline(manifest, cluster):
-        return
-    if may_be_packed:
-        reason = (
-            "another site wrote the backup, and after a pack of this site the two timelines can no longer "
-            "be compared"
-        )
+    if ancestry is Ancestry.UNKNOWN:
+        reason = "they have no epoch in common, and after a pack the two timelines can no longer be compared"
     elif site.role.takeover:
         reason = "the timelines have diverged, as after a forced failover or a rollback to an older copy"
     else:
         reason = "it is another database, or was rolled back to an older copy"
     raise BackupError(
-        f"{location} has transaction {last.hex()}, but the database does not: {reason}. Back the "
-        "database up to an empty location; the existing backup is unchanged"
+        f"{location} has {lost}, but the database does not: {reason}. "
+        "Back the database up to an empty location; the existing backup is unchanged"
     )
 
 
@@ -156,7 +157,7 @@ def is_superseded(manifest: Manifest, cluster: Cluster) -> bool:
 
 
 def _is_same_timeline(manifest: Manifest, cluster: Cluster) -> bool:
-    """Return whether the cluster is known to have had the backup's last transaction, without reading it."""
+    """Return whether timeline ids and promotion times say that the cluster had the backup's last transaction."""
     if manifest.history == cluster.history:
         return True
     site = cluster.site

@@ -20,9 +20,11 @@ from raftstorage.client.backup.manifest import (
     blob_name,
 )
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
+from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.ops.ancestry import is_rolled_back, read_position
 from raftstorage.ops.backups.source_site import (
     SourceState,
     check_history,
@@ -31,6 +33,7 @@ from raftstorage.ops.backups.source_site import (
     read_source,
 )
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
 
@@ -86,7 +89,7 @@ def back_up(
     source = read_source(archive, cluster)
     done = Progress(archive.manifest.last)
     run = _Run(archive, cluster, source.last_tid)
-    run.on_bytes = on_bytes
+    run.on_bytes, run.position = on_bytes, source.position
     with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
         run.pool = pool
         while done.last < source.last_tid:
@@ -107,10 +110,21 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState) -> Manif
     if old.last > source.last_tid or is_superseded(old, cluster):
         return None
     new = _record_source(old, cluster, source.complete_at)
+    new = replace(new, recorded=_next_position(old, source.position, old.last))
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
     )
-    return None if is_recent and (old.history, old.promoted) == (new.history, new.promoted) else new
+    is_same = (old.history, old.promoted, old.recorded) == (new.history, new.promoted, new.recorded)
+    return None if is_recent and is_same else new
+
+
+def _next_position(old: Manifest, source: Position, last: bytes, pack_steps: int = 0) -> Position:
+    """Return the position to record once the backup has the source's changes up to `last` and `pack_steps`."""
+    if not source.recorded.epochs or last == Z64:
+        return old.recorded
+    if old.packed != Z64 and not old.recorded.epochs:  # an older release may have saved any of the packs
+        pack_steps = source.pack_steps
+    return source.at(last, min(max(pack_steps, old.recorded.pack_steps), source.pack_steps))
 
 
 def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manifest:
@@ -217,6 +231,9 @@ class _Run:
             0.0,
         )  # The cluster's latest tid when the previous page was read, and the duration of that read.
         self._packed = Z64
+        self._pack_steps = 0  # the latest pack step whose effects the run has saved
+        #: See `SourceState.position`.
+        self.position = NO_POSITION
         self.packs = _last_pack_number(archive.manifest, cluster)
         self._uploaded: set[bytes] = set()  # digests of the blobs stored for the current segment
         self.segments = 0
@@ -278,6 +295,7 @@ class _Run:
         """Write and publish the next segment, and return the updated progress."""
         begin = done.last
         part, more = self.write(begin)
+        self._update_position(part)
 
         def add(old: Manifest) -> Manifest | None:
             if old.last != begin or is_superseded(old, self._cluster):
@@ -289,13 +307,14 @@ class _Run:
                 parts=[*old.parts, part],
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
+                recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 
         self._archive.publish(add)
         manifest = self._archive.manifest
         is_published = part in manifest.parts
         if not is_published:
-            check_history(self._archive, self._cluster, self._cluster.read_point())
+            self.position = check_history(self._archive, self._cluster, read_position(self._cluster))
         if not is_published or manifest.last != part.last:
             # The other run's segments may end before or after this segment, so read on from where they end.
             self._pages, self.packs = None, _last_pack_number(manifest, self._cluster)
@@ -307,6 +326,16 @@ class _Run:
             done.blobs + more.blobs,
             done.bytes + more.bytes,
         )
+
+    def _update_position(self, part: SegmentInfo) -> None:
+        """Check that a new segment was read from one history, and count the packs that have left gaps in it."""
+        if not self.position.epochs:
+            return
+        earlier, self.position = self.position, read_position(self._cluster)
+        if is_rolled_back(earlier, self.position):
+            raise Unavailable("the database was rolled back to an older copy during the run: run the backup again")
+        if part.whole_from != Z64:
+            self._pack_steps = self.position.pack_steps
 
     def _read_ahead(self, pages: Iterator[pb.Transactions]) -> Iterator[pb.Transactions]:
         """Yield the pages, reading the next page while the caller writes the current one."""
@@ -326,7 +355,7 @@ class _Run:
         return page
 
     def _write_pack_event(self, writer: SegmentWriter, event: pb.PackEvent) -> None:
-        self.packs = event.number
+        self.packs, self._pack_steps = event.number, max(self._pack_steps, event.pack_steps)
         if event.oids or not event.last:
             writer.add_pack_event(PackEvent(event.tid, event.collect, event.oids))
         # A cluster that replicates from the backup removes nothing until it has the complete list of garbage.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stdout
@@ -114,10 +115,21 @@ def _promote_database(
     clusters: ClusterConnections, cluster: Cluster, site: str, connect: Connect, *, force: bool, gone: bool
 ) -> None:
     """Take the next step that the site role of one database calls for. `site` is --site, and may be empty."""
+    from raftstorage.ops.sites.fencing import describe_distrust
+
     try:
         standing = admin.set_site_role(cluster)
     except ClusterError as error:
         raise CommandError(str(error)) from None
+    distrust = "" if site == standing.site else describe_distrust(cluster, standing)
+    if distrust and (standing.stopped or not site):
+        problem = f"this command does not open {standing.site}: {distrust}"
+        if not (standing.stopped or gone or (force and standing.following)):
+            raise CommandError(
+                f"{problem}. If you know this database's other site, name its nodes with --site. If there is "
+                "none, use --force --gone. Nothing was changed"
+            )
+        connect = partial(_refuse_connection, problem)
     site = site or standing.site
     other = partial(connect, site)
     if standing.stopped:
@@ -126,13 +138,19 @@ def _promote_database(
         if gone and not force:
             raise CommandError("--gone applies only to a forced promotion: add --force", 2)
         following = standing.following
-        if is_backup(standing.site):
+        if is_backup(standing.site) and distrust:
+            echo(f"warning: {standing.site} may have more transactions, but is not read: {distrust}", err=True)
+        elif is_backup(standing.site):
             following = _replicate_rest_of_backup(clusters, cluster, standing.site, following)
         _promote_secondary(cluster, other, site, following, without_answer=force, gone=gone, connect=connect)
     elif standing.site:
         _fence_old_primary(cluster, other, site, standing, gone=gone)
     else:
         raise CommandError("this cluster already accepts writes")
+
+
+def _refuse_connection(problem: str, site: str) -> Cluster:
+    raise ClusterError(problem)
 
 
 def _describe_promotion(cluster: Cluster) -> dict[str, Any]:
@@ -159,10 +177,10 @@ def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Conn
     from raftstorage.ops.sites.fencing import find_primary
     from raftstorage.ops.sites.promote import force_promote
 
-    site, _ = find_primary(standing.site, connect)
+    site = find_primary(standing.site, connect).address
     if not force:
         back = (
-            f"run `raftstorage follow {site} --to {addresses}`, then promote again"
+            f"run `raftstorage follow {shlex.quote(site)} --to {addresses}`, then promote again"
             if cluster.read_point() <= standing.common
             else "save the commits that only this cluster has (see `raftstorage status`), replicate to an "
             "empty cluster, and promote that cluster"
@@ -207,7 +225,7 @@ def _promote_secondary(
     """
     from raftstorage.client import ClusterError
     from raftstorage.client.cluster.admin import set_site_role
-    from raftstorage.ops.sites.fencing import NotPrimary, find_primary
+    from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, find_primary
     from raftstorage.ops.sites.promote import CatchUpFailed, SwitchoverSuperseded, new_takeover_id, switch_over
     from raftstorage.ops.sites.replicator import SwitchRefused, switch_source
 
@@ -220,7 +238,7 @@ def _promote_secondary(
         raise CommandError(
             f"{site} is fenced, but not all its transactions have been replicated yet ({error}). Run "
             "this command again. To make that site accept writes again, run `raftstorage promote "
-            f"--addresses {site} --force`"
+            f"--addresses {shlex.quote(site)} --force`"
         ) from None
     except ClusterError as error:
         standing = set_site_role(cluster)
@@ -237,9 +255,14 @@ def _promote_secondary(
         if standing.following and isinstance(error, SwitchRefused) and not without_answer:
             raise CommandError(f"cannot switch over from {site}, which was not fenced: {error}") from None
         if standing.following and isinstance(error, NotPrimary):
-            site, is_confirmed = find_primary(error.next_site, connect) if connect else (error.next_site, False)
+            primary = FoundSite(error.next_site, is_trusted=error.is_trusted)
+            if connect and primary.is_trusted:
+                primary = find_primary(primary.address, connect)
             if not without_answer:
-                raise CommandError(_format_refusal(cluster, error, site, is_confirmed=is_confirmed)) from None
+                refusal = _format_refusal(cluster, error, primary.address, is_confirmed=primary.is_confirmed)
+                raise CommandError(refusal) from None
+            if primary.is_trusted:  # the forced promotion stores the site in the operator's name
+                site = primary.address
         if standing.following and not (gone or standing.complete) and cluster.read_point() == Z64:
             # Promoting an empty cluster would fence the only site that has the data, and that site could never
             # replicate from this cluster.
@@ -324,21 +347,21 @@ def _fence_old_primary(
 
 def _format_refusal(cluster: Cluster, error: Exception, primary: str, *, is_confirmed: bool) -> str:
     """Explain that `primary` has the right to accept writes, and what the operator can do."""
-    addresses = cluster.location
+    addresses, quoted = cluster.location, shlex.quote(primary)
     if is_backup(primary):
         advice = "Name the nodes of the primary site with --site"
     else:
         advice = (
-            f"To keep this cluster as a secondary site, run `raftstorage follow {primary} --to {addresses}` "
+            f"To keep this cluster as a secondary site, run `raftstorage follow {quoted} --to {addresses}` "
             f"(or change `serve --follow`). To switch over to this cluster, run `raftstorage promote --addresses "
-            f"{addresses} --site {primary}`"
+            f"{addresses} --site {quoted}`"
         )
         if is_confirmed:
             advice = f"{primary} is the primary site and accepts writes. {advice}"
         else:
             advice = (
                 f"{primary} may accept writes. If its promotion was interrupted, first run `raftstorage promote "
-                f"--addresses {primary}`. {advice}"
+                f"--addresses {quoted}`. {advice}"
             )
     return (
         f"cannot promote this cluster: {error}. {advice}. `--force` promotes it regardless; two sites may then "

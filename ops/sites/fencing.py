@@ -10,12 +10,13 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.databases import is_default_name, join_database
 from raftstorage.proto.sites import is_backup
 
 #: The prefix of a fence id that identifies the successor cluster. Older releases use 16 random bytes as the id.
@@ -26,13 +27,26 @@ _CLUSTER_HASH_BYTES = 6
 class NotPrimary(SiteRoleRefused):
     """A site cannot pass on the right to accept writes, because another site has it.
 
-    `next_site` is the site that it replicates from or was fenced for.
+    `next_site` is the site that it replicates from or was fenced for. `is_trusted` is False if a tenant chose it.
     """
 
     def __init__(self, address: str, role: pb.Standing) -> None:
         relation = "was fenced for" if role.stopped else "replicates from"
         super().__init__(f"{address} {relation} {role.site}")
         self.next_site = role.site
+        self.is_trusted = not role.tenant
+
+
+def describe_distrust(cluster: Cluster, role: pb.Standing) -> str:
+    """Return why a command must not open `role.site` unless the operator names it, or "" if it may.
+
+    Any writer of a database can store a location, and the command would open it with the operator's credentials.
+    """
+    if role.tenant:
+        return f"it was stored by {role.tenant!r}, whose roles are limited to single databases"
+    if role.following and not role.history and not is_default_name(cluster.limits.database):
+        return "nothing was ever replicated from it"
+    return ""
 
 
 def require_switchover_source(site: Cluster, target: Cluster, address: str) -> pb.Standing:
@@ -61,12 +75,19 @@ def is_fenced_for(role: pb.Standing, cluster: Cluster) -> bool:
     return not set(role.site.split(",")).isdisjoint(addresses_of(cluster).split(","))
 
 
-def find_primary(address: str, connect: Callable[[str], Cluster]) -> tuple[str, bool]:
+class FoundSite(NamedTuple):
+    """A site, whether it confirmed that it accepts writes, and whether a command may open it unasked."""
+
+    address: str
+    is_confirmed: bool = False
+    is_trusted: bool = True
+
+
+def find_primary(address: str, connect: Callable[[str], Cluster]) -> FoundSite:
     """Follow fences and replication sources, starting at `address`, to the site that accepts writes.
 
-    Returns:
-        The last site on that path, and whether it confirmed that it accepts writes. The path also ends at a
-        backup, at an unreachable site, and at a site whose promotion is incomplete.
+    The path also ends at a backup, at an unreachable site, at a location that a tenant stored, and at a site whose
+    promotion is incomplete.
     """
     visited: set[str] = set()  # cluster ids
     with suppress(ClusterError, ValueError):
@@ -74,13 +95,15 @@ def find_primary(address: str, connect: Callable[[str], Cluster]) -> tuple[str, 
             cluster = connect(address)
             role = set_site_role(cluster)
             if not (role.following or role.stopped):
-                return address, True
+                return FoundSite(address, is_confirmed=True)
             if cluster.cluster_id in visited:
                 # A fenced site points to its successor, which still replicates from it.
-                return (role.site if role.stopped else address), False
+                return FoundSite(role.site if role.stopped else address)
+            if describe_distrust(cluster, role):
+                return FoundSite(role.site, is_trusted=False)
             visited.add(cluster.cluster_id)
             address = role.site
-    return address, False
+    return FoundSite(address)
 
 
 def addresses_of(cluster: Cluster) -> str:

@@ -129,8 +129,13 @@ class ClusterFollower:
                         f"cannot {action} {source.name}: {error}. If another database has that name at "
                         f"{self._target.site}, rename or drop it there"
                     )
-            if replica is not None:
+            if replica is None:
+                continue
+            # At a primary site, an empty database is a new database and not a replica that awaits its data.
+            if not (targets[""].accepts_writes and replica.accepts_writes) or replica.has_unfenced_source:
                 self._start_follower(source, replica)
+            elif source.id in self._followers:
+                self._followers.pop(source.id).stop.set()
         return problems + [
             f"the database {each.name} does not exist at {self._source.site}. It stays here until you drop it"
             for each in targets.values()

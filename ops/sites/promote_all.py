@@ -16,7 +16,7 @@ from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
-from raftstorage.ops.sites.fencing import require_switchover_source
+from raftstorage.ops.sites.fencing import describe_distrust, require_switchover_source
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.replicator import switch_source
@@ -135,7 +135,13 @@ class ClusterPromotion:
 
     def _switch_over(self, databases: Sequence[SiteDatabase]) -> None:
         following = [each for each in databases if each.is_following]
-        site = self._site or set_site_role(self._open_here(following[0].location)).site
+        first = self._open_here(following[0].location)
+        role = set_site_role(first)
+        if not self._site and (distrust := describe_distrust(first, role)):
+            raise ClusterError(
+                f"this command does not open {role.site}: {distrust}. Name the nodes of the other site with --site"
+            )
+        site = self._site or role.site
         if is_backup(site):
             self._open_there(site)  # raises the error that explains --site
         access = client_access(self._site_tls)

@@ -8,13 +8,15 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
+from itertools import takewhile
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event
-from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb import POSException, TransactionRecord
+from raftstorage.ops.ancestry import is_rolled_back, read_position
 from raftstorage.ops.sites.fencing import (
     NotPrimary,
     fence_after_failover,
@@ -22,9 +24,10 @@ from raftstorage.ops.sites.fencing import (
     require_switchover_source,
 )
 from raftstorage.ops.sites.sources import ClusterSource, Source, TransactionBatch
-from raftstorage.proto import LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
+from raftstorage.proto import EPOCHS_LEVEL, LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import sanitize_text
@@ -81,6 +84,8 @@ class Replicator:
         self._source_description = pb.Follow()  # the source, as last described to the target
         self._last, self._packs = Z64, 0
         self._whole_from = b""  # the target has no consistent state before this tid
+        self._position = NO_POSITION  # the source's position as last sent to the target, if it was proven
+        self._pack_steps = 0  # the number of pack steps that the target is known to have recorded
         self._wakeup = threading.Event()
         self._reported_at = -REPORT_INTERVAL_SECONDS
         # The active replicator's last report, and the monotonic time at which that report was first seen.
@@ -105,23 +110,35 @@ class Replicator:
         if role.takeover and not (role.following or role.stopped):
             if role.site and isinstance(site, ClusterSource):
                 fence_old_primary(site.cluster, target, role)
-            elif role.site and self._connect is not None and not is_backup(role.site):
+            elif role.site and self._connect is not None and not (is_backup(role.site) or role.tenant):
                 with self._connect(role.site) as cluster:
                     fence_old_primary(cluster, target, role)
             raise SiteRoleRefused("cannot replicate into this cluster: it is a primary site that accepts writes")
-        last = target.read_point()
+        if role.stopped and isinstance(site, ClusterSource):
+            _record_forced_failover(site.cluster, target)
+            role = set_site_role(target)
+        copy = read_position(target)
+        last = copy.last_tid
         may_follow = role.following or (role.stopped and last <= role.common)
-        site.check(role, last if may_follow else Z64, self._address)
-        if may_follow and last != Z64:
+        if role.stopped:  # the nodes refuse if the packs after the last transaction have removed garbage
+            copy = copy.at(last)
+        position = site.check(role, copy if may_follow else NO_POSITION, self._address)
+        if site.replicates_from(target):
+            raise SiteRoleRefused(
+                f"cannot replicate from {self._address}: it replicates from this cluster, so neither site would "
+                "accept writes. Stop this follower"
+            )
+        if may_follow and (last != Z64 or (following and role.history)):
             self._require_same_database(role)
         if role.following and site.is_new_source(role):
             self._require_switch_allowed(role)
-        if role.stopped and isinstance(site, ClusterSource):
-            _record_forced_failover(site.cluster, target)
         self._name = subscriber_name(target)
         self._source_description = site.describe(role)
         follow = pb.Follow(following=os.urandom(16), site=self._address)
         follow.MergeFrom(self._source_description)
+        self._position, self._pack_steps = position if self._can_record(position) else NO_POSITION, 0
+        if self._position.epochs:
+            follow.position.CopyFrom(position.to_message())
         if role.following and site.is_new_source(role) and follow.promoted != role.lineage.other:
             # The old and new source have different primaries. Switch only if the target is still at `last`,
             # because a transaction that arrived after the check may not exist in the new source.
@@ -131,8 +148,9 @@ class Replicator:
             set_site_role(target, pb.Stand(follow=follow, following=following or role.following)),
         )
         if before.following not in (b"", role.following):
-            last = target.read_point()  # the previous source may have delivered more until the switch
-            site.check(before, last, self._address)
+            copy = read_position(target)  # the previous source may have delivered more until the switch
+            last = copy.last_tid
+            site.check(before, copy, self._address)
         self._role = role
         self._last, self._packs, self._whole_from = last, role.packs, role.whole_from
         # the source's packs wait for the target from now on
@@ -146,7 +164,7 @@ class Replicator:
     def _require_same_database(self, role: pb.Standing) -> None:
         """Raise SiteRoleRefused if the source is another database of the same primary cluster.
 
-        `Source.check` only compares tids, and a transaction over several databases has the same tid in each.
+        Without a common epoch, `Source.check` compares tids, and a joint commit has the same tid in each database.
         """
         if self._source.is_named() or not is_default_name(self._target.limits.database):
             origin = self._source.describe(role).origin
@@ -165,19 +183,29 @@ class Replicator:
             )
 
     def catch_up(self, *, refresh: bool = False) -> bytes:
-        """Replicate the transactions that the source has announced so far, and return the target's latest tid.
+        """Replicate the source's transactions and packs up to now, and return the target's latest tid.
 
-        With `refresh`, query the source for its latest transaction instead of relying on notifications.
+        With `refresh`, report the progress to both sites even if no report is due.
         """
         should_report = refresh or time.monotonic() - self._reported_at >= REPORT_INTERVAL_SECONDS
-        point, complete = self._source.read_point(refresh=should_report)
-        found = self._source.events(self._last, self._packs, max(point, self._last))
+        position, complete = self._source.read_point(refresh=should_report)
+        self._advance_position(position)
+        point = position.last_tid
+        found = takewhile(  # a later transaction would be beyond the position that the target has
+            lambda each: not isinstance(each, TransactionRecord) or each.tid <= point,
+            self._source.events(self._last, self._packs, max(point, self._last)),
+        )
         over = False
         while not over:
             batch = self._restore(found)
             match batch.stopped_at:
                 case pb.PackEvent() as event:
+                    if not event.number or event.pack_steps > self._position.pack_steps:
+                        self._include_latest_packs(
+                            has_packs=not event.number
+                        )  # a backup does not number its packs
                     self.send_update(pb.Stand(pack=event))
+                    self._pack_steps = max(self._pack_steps, event.pack_steps)
                     self._packs = event.number
                 case bytes() as packed:
                     log.warning(
@@ -185,6 +213,7 @@ class Replicator:
                         "points in time before %s",
                         format_tid_time(packed),
                     )
+                    self._include_latest_packs(has_packs=True)
                     self._record_progress(whole_from=packed)
                     self._whole_from = max(self._whole_from, packed)
             over = batch.is_exhausted
@@ -193,9 +222,41 @@ class Replicator:
         if self._last < self._whole_from == point:  # The pack has removed the source's last transaction entirely.
             empty = CommittedTransaction(pb.CommittedTransaction(tid=point, status=b"p"))
             self._restore(iter([empty]))
+        if self._position == position:  # the source may have discarded the events of some packs
+            self._send_position(position, has_packs=True)
         if should_report:
             self._report_progress(complete)
         return self._last
+
+    def _can_record(self, position: Position) -> bool:
+        return bool(position.recorded.epochs) and self._target.limits.level >= EPOCHS_LEVEL
+
+    def _advance_position(self, position: Position) -> None:
+        """Check that the target is an earlier state of `position`, and record that before anything is copied."""
+        if position == self._position or not (self._position.epochs or self._can_record(position)):
+            return
+        if compare_epochs(self._position, position) is not Ancestry.ANCESTOR:
+            self._position, self._pack_steps = NO_POSITION, 0
+            checked = self._source.check(self._role, read_position(self._target), self._address)
+            _require_no_rollback(position, checked)
+            position = checked
+        self._send_position(position, has_packs=False)
+
+    def _include_latest_packs(self, *, has_packs: bool) -> None:
+        """Update the position during a batch, because a pack may have advanced since the batch began."""
+        if self._position.epochs:
+            position = self._source.read_position()
+            _require_no_rollback(self._position, position)
+            self._send_position(position, has_packs=has_packs)
+
+    def _send_position(self, position: Position, *, has_packs: bool) -> None:
+        """Send the source's position to the target, if that is news. See SourcePosition in storage.proto."""
+        pack_steps = position.pack_steps if has_packs else self._pack_steps
+        if self._can_record(position) and (position, pack_steps) != (self._position, self._pack_steps):
+            epochs = position.epochs[-1:] if position.epochs == self._position.epochs else position.epochs
+            message = position._replace(epochs=epochs).to_message()
+            self.send_update(pb.Stand(source=pb.SourcePosition(position=message, has_packs=has_packs)))
+            self._position, self._pack_steps = position, pack_steps
 
     def _restore(self, found: Iterator[Event]) -> TransactionBatch:
         batch = TransactionBatch(found, self._source.blob_of, time.monotonic() + REPORT_INTERVAL_SECONDS)
@@ -282,15 +343,22 @@ class Replicator:
         return since - self._last_activity[1] > STANDBY_TIMEOUT_SECONDS
 
 
+def _require_no_rollback(earlier: Position, later: Position) -> None:
+    if is_rolled_back(earlier, later):
+        raise SiteRoleRefused("the source was rolled back to an older copy while it was being read. Try again")
+
+
 def reserve_as_secondary(target: Cluster, address: str) -> None:
     """Make a new, empty cluster refuse writes until its source is reachable.
 
-    A cluster that has accepted a write of its own can never become a secondary site.
+    A cluster that has accepted a write of its own can never become a secondary site. A cluster that has a
+    secondary site is left alone, because the source may be that very site.
     """
     if (
         target.supports_level(LINEAGE_LEVEL)
         and not target.site.leader.HasField("standing")
         and target.read_point() == Z64
+        and not any(each.name.startswith(SITE_SUBSCRIBER_PREFIX) for each in list_subscriptions(target))
     ):
         with suppress(SiteRoleRefused):  # `Replicator.begin` reports the reason later
             set_site_role(target, pb.Stand(follow=pb.Follow(following=os.urandom(16), site=address)))
@@ -326,7 +394,9 @@ def fence_old_primary(site: Cluster, target: Cluster, role: pb.Standing) -> None
     site.read_point()  # refresh the site's role, which may have changed since it was last reported
     if site.cluster_id == target.cluster_id:
         raise SiteRoleRefused(f"cannot fence {site.location}: that is this cluster, not the old primary site")
-    if role.lineage.origin and not site.site.names & {role.lineage.origin, *target.site.names}:
+    # Only releases from before named databases recorded no origin.
+    needs_origin = role.lineage.origin or not all(is_default_name(each.limits.database) for each in (site, target))
+    if needs_origin and not site.site.names & {role.lineage.origin, *target.site.names}:
         raise SiteRoleRefused(
             f"cannot fence {site.location}: it has another database than the one this cluster replicated"
         )
@@ -344,8 +414,10 @@ def _record_forced_failover(site: Cluster, target: Cluster) -> None:
 
     The successor may not have reported the forced promotion yet.
     """
+    site.read_point()  # refresh the site's role
     theirs = site.site
-    if theirs.role.takeover and not theirs.lineage.whole and theirs.names & target.site.names:
+    is_forced = theirs.accepts_writes and theirs.role.takeover and not theirs.lineage.whole
+    if is_forced and theirs.names & target.site.names:
         fence_after_failover(target, site, theirs.role)
 
 

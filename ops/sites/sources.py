@@ -6,11 +6,13 @@ contacts the site itself.
 
 from __future__ import annotations
 
+import shlex
 import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import IO, Any
 
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
@@ -27,10 +29,12 @@ from raftstorage.client.cluster.blobs import download
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
+from raftstorage.ops.ancestry import describe_lost_change, find_in_backup, find_in_cluster, read_position
 from raftstorage.ops.backups.restore import download_blob, group_transactions
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.tids import Z64, next_tid
 
 #: How often a caught-up secondary site reports a successful test restore to its source. A running site proves that
@@ -85,10 +89,11 @@ class Source(ABC):
         """Return a `Follow` message that identifies the source, without its addresses and the replication id."""
 
     @abstractmethod
-    def check(self, role: pb.Standing, last: bytes, address: str) -> None:
-        """Raise SiteRoleRefused unless a cluster with this `role`, at tid `last`, can use this source.
+    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
+        """Raise SiteRoleRefused unless a cluster with this `role`, at `copy`, is an earlier state of the source.
 
-        The cluster's state must be an earlier state of the source.
+        Returns the source's position, or NO_POSITION if the cluster continues without proof, as it would under an
+        older release.
         """
 
     def is_new_source(self, role: pb.Standing) -> bool:
@@ -97,6 +102,10 @@ class Source(ABC):
 
     def is_primary(self) -> bool:
         """Return whether the source is known to accept writes."""
+        return False
+
+    def replicates_from(self, cluster: Cluster) -> bool:
+        """Return whether the source is known to be a secondary site of `cluster`."""
         return False
 
     def is_named(self) -> bool:
@@ -111,11 +120,15 @@ class Source(ABC):
         return b""
 
     @abstractmethod
-    def read_point(self, *, refresh: bool) -> tuple[bytes, float]:
-        """Return the source's latest tid, and the time up to which no later one existed (0.0 if unknown).
+    def read_point(self, *, refresh: bool) -> tuple[Position, float]:
+        """Return the source's position, and the time up to which it had no later transaction.
 
-        With `refresh`, query the source instead of relying on notifications.
+        The time is 0.0 if it is unknown, and may be 0.0 without `refresh`.
         """
+
+    @abstractmethod
+    def read_position(self) -> Position:
+        """Return a position that includes everything that `events` has yielded so far."""
 
     @abstractmethod
     def events(self, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
@@ -158,11 +171,12 @@ class ClusterSource(Source):
         site = self.cluster.site
         return pb.Follow(history=self.cluster.history, origin=site.origin, promoted=site.generation)
 
-    def check(self, role: pb.Standing, last: bytes, address: str) -> None:
+    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
         site, epoch = self.cluster, self.cluster.invalidations.accepted_epoch
         # wait for the feature level, which a new cluster does not have yet
         site.supports_level(SUBSCRIPTIONS_LEVEL)
-        point = site.read_point()  # this also refreshes the source's site role
+        position = read_position(site)  # this also refreshes the source's site role
+        last = copy.last_tid
         is_switch = bool(role.following) and self.is_new_source(role)
         if is_switch:
             self._check_switch(role, last, address)
@@ -171,29 +185,22 @@ class ClusterSource(Source):
             raise SiteRoleRefused(
                 f"cannot replicate from {address}: this cluster is fenced, and that site has not been promoted yet"
             )
-        if last != Z64:
-            page = next(
-                TransactionReader(site, min(last, point), on_pack="continue").pages(last, last, only_oids=True),
-                None,
+        find = partial(find_in_cluster, site)
+        is_same_timeline = not (is_switch or role.stopped) or self._is_descendant(role, last)
+        ancestry = compare(copy, position, find, is_same_timeline=is_same_timeline)
+        if ancestry is Ancestry.UNKNOWN:
+            raise SiteRoleRefused(
+                f"cannot verify that {address} has this cluster's transaction {last.hex()}: a pack "
+                f"has removed that part of its history. {_DIVERGED}"
             )
-            is_missing = page is None or all(each.tid != last for each in page.transactions)
-            if page is None or (is_missing and page.packed < last):
-                if is_switch and point < last and site.site.role.following:
-                    raise SiteRoleRefused(f"{address} lags behind this cluster. Try again when it has caught up")
-                if is_switch:
-                    raise SiteRoleRefused(
-                        f"{address} does not have this cluster's transaction {last.hex()}. {_DIVERGED}"
-                    )
-                raise SiteRoleRefused(
-                    f"{address} does not have this cluster's transaction {last.hex()}: it was rolled "
-                    f"back to an older copy. {_DIVERGED}"
-                )
-            if is_missing and (is_switch or role.stopped) and not self._is_descendant(role, last):
-                raise SiteRoleRefused(
-                    f"cannot verify that {address} has this cluster's transaction {last.hex()}: a pack "
-                    f"has removed that part of its history. {_DIVERGED}"
-                )
+        if ancestry is Ancestry.AHEAD and site.site.role.following:
+            raise SiteRoleRefused(f"{address} lags behind this cluster. Try again when it has caught up")
+        if ancestry in (Ancestry.AHEAD, Ancestry.DIVERGED):
+            reason = "" if is_switch or role.stopped else ": it was rolled back to an older copy"
+            lost = describe_lost_change(copy, position, find)
+            raise SiteRoleRefused(f"{address} does not have this cluster's {lost}{reason}. {_DIVERGED}")
         self._rollback_epoch = epoch
+        return position if ancestry is Ancestry.ANCESTOR else NO_POSITION
 
     def _check_switch(self, role: pb.Standing, last: bytes, address: str) -> None:
         """Raise SiteRoleRefused if this site cannot replace the source in `role`."""
@@ -215,7 +222,7 @@ class ClusterSource(Source):
             )
 
     def _is_descendant(self, role: pb.Standing, last: bytes) -> bool:
-        """Return whether the record of promotions proves that this site received transaction `last`."""
+        """Return whether the record of promotions says that this site received transaction `last`."""
         site = self.cluster.site
         if role.stopped:  # after a forced promotion, the fence itself records where the sites diverged
             return not site.lineage.whole or site.lineage.other == role.lineage.promoted
@@ -228,6 +235,10 @@ class ClusterSource(Source):
 
     def is_primary(self) -> bool:
         return self.cluster.site.accepts_writes
+
+    def replicates_from(self, cluster: Cluster) -> bool:
+        role = get_clock_and_site_role(self.cluster)[1]
+        return bool(role.following) and role.history in cluster.site.timeline_ids
 
     def is_named(self) -> bool:
         return not is_default_name(self.cluster.limits.database)
@@ -247,18 +258,21 @@ class ClusterSource(Source):
                 return b"" if page.packs and page.packs[0].number == 1 else packed
         return packed
 
-    def read_point(self, *, refresh: bool) -> tuple[bytes, float]:
+    def read_point(self, *, refresh: bool) -> tuple[Position, float]:
         now = time.time()
         if refresh and not self.cluster.site.accepts_writes:
             # A secondary site is only as current as its own source. A fenced site is not current at all.
             now = min(now, get_clock_and_site_role(self.cluster)[1].complete / 1000)
-        found = (self.cluster.read_point(), now) if refresh else (self.cluster.invalidations.latest, 0.0)
+        found = read_position(self.cluster), now if refresh else 0.0
         if self.cluster.invalidations.accepted_epoch != self._rollback_epoch:
             raise SiteRoleRefused(
                 "the source site was rolled back to an older copy, and may be missing transactions that "
                 "this cluster has"
             )
         return found
+
+    def read_position(self) -> Position:
+        return read_position(self.cluster)
 
     def events(self, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
         return TransactionReader(self.cluster, point, on_pack="continue").events(last, packs, point)
@@ -283,7 +297,7 @@ class ClusterSource(Source):
         return (
             f"the source site is fenced in favour of {role.site}. If that is this cluster, no site "
             "accepts writes: run raftstorage promote here again. Otherwise run raftstorage follow "
-            f"{role.site} --to THIS_CLUSTER"
+            f"{shlex.quote(role.site)} --to THIS_CLUSTER"
         )
 
     def count_lag(self, last: bytes) -> int:
@@ -323,7 +337,7 @@ class BackupSource(Source):
     def is_named(self) -> bool:
         return bool(self._open_archive().manifest.name)
 
-    def check(self, role: pb.Standing, last: bytes, address: str) -> None:
+    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
         self._archive = None  # reopen: a new backup of the same database may have been started there
         archive = self._open_archive()
         manifest = archive.manifest
@@ -336,25 +350,27 @@ class BackupSource(Source):
                 "from that site. Complete the promotion of that site, then replicate from it or from its backup"
             )
         is_same = role.history in ("", manifest.history)
-        if last > manifest.last and is_same:
-            raise Unavailable(
-                f"{address} lags behind this cluster: the backup has not reached transaction {last.hex()} yet"
-            )
-        parts = [part for part in manifest.parts if part.after < last <= part.last]
-        if last == Z64 or any(archive.segment(part).find_header(last) for part in parts):
-            return
-        if not is_same or not parts or any(part.whole_from < last for part in parts):
-            raise SiteRoleRefused(
-                f"{address} does not have this cluster's transaction {last.hex()}: it is a backup of "
-                "another database, or of an older copy. Replicate into an empty cluster instead"
-            )
+        position, find = manifest.position, partial(find_in_backup, archive)
+        ancestry = compare(copy, position, find, is_same_timeline=is_same)
+        if ancestry in (Ancestry.ANCESTOR, Ancestry.ASSUMED):
+            return position if ancestry is Ancestry.ANCESTOR else NO_POSITION
+        lost = describe_lost_change(copy, position, find)
+        if ancestry is Ancestry.AHEAD and is_same:
+            raise Unavailable(f"{address} lags behind this cluster: the backup has not reached {lost} yet")
+        raise SiteRoleRefused(
+            f"{address} does not have this cluster's {lost}: it is a backup of another database, or of an older "
+            "copy. Replicate into an empty cluster instead"
+        )
 
-    def read_point(self, *, refresh: bool) -> tuple[bytes, float]:
+    def read_point(self, *, refresh: bool) -> tuple[Position, float]:
         archive = self._open_archive()
         archive.reload()
         manifest = archive.manifest
         # The backup of an empty database has no segments, but is complete once a run has checked it.
-        return manifest.last, manifest.complete_until if archive.exists or manifest.checked else 0.0
+        return manifest.position, manifest.complete_until if archive.exists or manifest.checked else 0.0
+
+    def read_position(self) -> Position:
+        return self._open_archive().manifest.position
 
     def events(self, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
         done = last  # a segment may end with a transaction that a pack has removed

@@ -198,8 +198,8 @@ def test_packs_on_the_new_primary_are_recorded(sites):
     assert any(isinstance(item, PackEvent) and item.garbage for item in items)
 
 
-@pytest.mark.parametrize(("is_packed", "reason"), [(False, "have diverged"), (True, "no longer be compared")])
-def test_a_diverged_backup_is_refused_after_a_forced_failover(sites, is_packed, reason):
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_a_diverged_backup_is_refused_after_a_forced_failover(sites, is_packed):
     sites.commit("a")
     sites.back_up("a")
     before = sites.manifest
@@ -207,7 +207,7 @@ def test_a_diverged_backup_is_refused_after_a_forced_failover(sites, is_packed, 
     sites.commit("b")
     if is_packed:
         sites.pack("b")
-    assert reason in sites.back_up("b", 1)
+    assert "have diverged" in sites.back_up("b", 1)
     assert sites.manifest == before
     assert list_subscriptions(sites.b) == []
 
