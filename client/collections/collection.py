@@ -7,6 +7,7 @@ change.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Collection as Sized
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -147,7 +148,10 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
         """
         if isinstance(member, Persistent):
             connection = self._connection
-            classes = ClassResolver() if connection is None else connection.db().classes
+            if connection is not None:
+                classes = connection.db().classes
+            else:  # Import nothing: a pickle can create a collection with any `_of`, and call this method.
+                classes = ClassResolver(allowed=[self._of] if self._of.rpartition(".")[0] in sys.modules else [])
             if not classes.is_instance(member, self._of):
                 named = format_object(type(member), member._p_oid)
                 raise TypeError(f"cannot add {named} to {self!r}: it is an instance of another class")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
 from collections.abc import Callable, Iterable, Mapping
+from pickle import UnpicklingError
 from typing import Any
 
 from persistent import Persistent
@@ -17,12 +19,16 @@ Renames = Mapping[str, str] | Callable[[str, str], tuple[str, str]]
 
 #: Harmless modules and classes that records may import regardless of the allow-list.
 ALWAYS_ALLOWED = (
-    "BTrees", "ZODB.blob.Blob", "_codecs.encode", "builtins.bytearray", "builtins.bytes", "builtins.complex",
+    "ZODB.blob.Blob", "_codecs.encode", "builtins.bytearray", "builtins.bytes", "builtins.complex",
     "builtins.dict", "builtins.float", "builtins.frozenset", "builtins.int", "builtins.list", "builtins.object",
     "builtins.range", "builtins.set", "builtins.slice", "builtins.str", "builtins.tuple", "collections.Counter",
     "collections.OrderedDict", "collections.defaultdict", "collections.deque", "copyreg._reconstructor",
-    "datetime", "decimal.Decimal", "fractions.Fraction", "persistent", "uuid.UUID",
+    "datetime", "decimal.Decimal", "fractions.Fraction", "uuid.UUID",
 )  # fmt: skip
+#: The modules of BTrees and persistent that define stored classes. Their tests and build scripts are not allowed.
+_CONTAINER_MODULES = re.compile(
+    r"BTrees\.(_?\w\wBTree|Length)|persistent(\.(dict|list|mapping|persistence|timestamp|TimeStamp|wref))?"
+)
 
 
 class ClassResolver:
@@ -32,7 +38,7 @@ class ClassResolver:
         renamed: The new names of moved classes and modules.
         allowed: The packages, modules and qualified class names that may be imported in addition to
             ALWAYS_ALLOWED, or None to allow everything. Other classes are treated as missing, so their instances
-            load as broken objects.
+            load as broken objects. A function is allowed only by its qualified name.
     """
 
     def __init__(self, renamed: Renames | None = None, allowed: Iterable[str] | None = None) -> None:
@@ -116,7 +122,15 @@ class ClassResolver:
                 return None
         found = getattr(sys.modules[module], name, None)
         # Check where the class is defined, because an allowed module also exposes the names that it imports.
-        return found if by_name or self._is_module_allowed(getattr(found, "__module__", None) or "") else None
+        if not (by_name or self._is_module_allowed(getattr(found, "__module__", None) or "")):
+            return None
+        if not by_name and callable(found) and not isinstance(found, type):
+            # A placeholder would replace the function's result when the object is stored again.
+            raise UnpicklingError(
+                f"cannot load a record that names the function {module}.{name}: an allowed package includes only "
+                f'its classes. If any record may call this function, add "{module}.{name}" to allowed='
+            )
+        return found
 
     def make_broken_object(self, cls: type) -> Any:
         """Return a broken object to replace an instance of a class that is no longer persistent."""
@@ -152,6 +166,8 @@ class ClassResolver:
 
     def _is_module_allowed(self, module: str) -> bool:
         """Return whether the module or one of its parent packages is on the allow-list."""
+        if _CONTAINER_MODULES.fullmatch(module):
+            return True
         while module and module not in (self._allowed or ()):
             module = module.rpartition(".")[0]
         return bool(module)

@@ -18,6 +18,7 @@ from raftstorage.proto.tids import Z64, next_tid
 
 from ..storage.features import StorageFeatures
 from ..storage.guards import historical_read
+from ..storage.snapshot_reader import SnapshotReader
 from ..zodb import POSException
 
 #: After a contended commit, the winner waits for WAIT_FACTOR times the duration of its transaction, within the
@@ -373,6 +374,9 @@ def current_serial(source: Any, oid: bytes) -> bytes:
         found: bytes = source.load(oid)[1]
     except KeyError:
         storage = getattr(source, "snapshot", source).storage
+        if StorageFeatures.detect(storage).has_cluster:  # `history` would unpickle the transaction's extension
+            reader = SnapshotReader(storage.cluster, storage.lastTransaction())
+            return reader.load_before([oid], reader.end)[oid].serial or Z64
         try:
             found = storage.history(oid, 1)[0]["tid"]
         except KeyError:

@@ -22,6 +22,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.collections import at_least, at_most, between, starts_with
 from raftstorage.client.collections.declared import TEXTS
 from raftstorage.client.zodb import POSException
+from raftstorage.ops.inspection.allowed_classes import COLLECTION_MODULES
 from raftstorage.proto.tids import parse_oid
 
 from .source import Source
@@ -29,8 +30,6 @@ from .values import parse_decimal, to_python
 
 #: Matches the repr, in a query explanation, of an object whose class could not be imported.
 _BROKEN_OBJECT_PATTERN = re.compile(r"<persistent broken (\S+) instance b['\"].*?['\"]>")
-#: Modules whose classes may be unpickled here, in addition to the safe built-in types.
-_ALLOWED_MODULES = ("raftstorage.client.collections",)
 
 #: Matches an Enum member as the browser displays it, `Status('paid')`, or as code names it, `Status.PAID`.
 _ENUM_PATTERN = re.compile(r"[A-Za-z_][\w.]*(?:\((?P<value>.+)\)|\.(?P<name>[A-Z][A-Z0-9_]*))")
@@ -94,7 +93,7 @@ class CollectionSearcher:
         """Search the collection `oid` as of transaction `at`."""
         with self._lock:
             if self._db is None:
-                self._db = open_database(self._source.storage, allowed=_ALLOWED_MODULES)
+                self._db = open_database(self._source.storage, allowed=COLLECTION_MODULES)
         with self._db.at(at) as connection:
             collection = connection.get(oid)
             try:

@@ -16,6 +16,7 @@ from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError
 
+from .allowed_classes import COLLECTION_MODULES
 from .log import printable
 from .pickle_reader import summarize
 
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
 MAX_TID = b"\x7f" + b"\xff" * 7
 #: The text output lists at most this many objects.
 MAX_LISTED_OBJECTS = 20
-#: Without `--resolve`, records may only name harmless types and classes from these packages.
-ALLOWED_PACKAGES = ("raftstorage.client.collections",)
 #: An UndoError that contains this text is a conflict that `--resolve` might resolve.
 _CONFLICT_TEXT = "modified by a later transaction"
 
@@ -77,7 +76,7 @@ def undo(
     meta = TransactionMetaData(author, description or "undo " + " ".join(tid.hex() for tid in newest_first))
     db = Database(
         storage,
-        classes=ClassResolver(allowed=None if resolve else ALLOWED_PACKAGES),
+        classes=ClassResolver(allowed=None if resolve else COLLECTION_MODULES),
         cache_objects=DEFAULT_CACHE_OBJECTS,
         cache_bytes=0,
         pool_size=1,
