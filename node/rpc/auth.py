@@ -82,7 +82,7 @@ CALLER: ContextVar[Caller] = ContextVar("raftstorage-caller", default=Caller()) 
 class TokenFile:
     """The access tokens in the file at `path`, or no tokens if `path` is None.
 
-    While the file contains an error, no new tokens are loaded from it.
+    While the file contains an error, no new tokens are loaded from it. Removing the file revokes all tokens.
     """
 
     def __init__(self, path: Path | None) -> None:
@@ -102,7 +102,7 @@ class TokenFile:
             self.problem = ""
         except TokenError as error:
             with suppress(OSError):  # still revoke tokens whose lines were removed
-                listed = read_token_file_words(self._path)
+                listed = read_token_file_words(self._path) if self._path.exists() else ()
                 self.known = tuple(token for token in self.known if token.digest in listed)
             self.problem = str(error)
             log.warning("not loading new tokens: %s", error)

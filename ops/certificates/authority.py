@@ -2,6 +2,7 @@
 
     DIRECTORY/authority/1/ca.crt, ca.key     a CA; the highest number signs, and all are trusted
     DIRECTORY/authority/1/ca.crl             the CA's revocation list, if it has revoked anything
+    DIRECTORY/authority/NAME.pem             the earlier certificates of NAME, which stay valid after a renewal
     DIRECTORY/NAME/tls.crt, tls.key, ca.crt  the TLS directory of a node, client or command, plus any ca.crl
 
 A TLS directory has the layout of a mounted Kubernetes secret. Its files are symlinks through a single link,
@@ -25,7 +26,7 @@ from raftstorage.ops.certificates import x509
 from raftstorage.ops.certificates.x509 import CertificateAndKey, CertificateInfo
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto.auth import ROLES, parse_role
-from raftstorage.proto.transport.tls import CA_FILE, CERTIFICATE_FILE, CRL_FILE, KEY_FILE
+from raftstorage.proto.transport.tls import CA_FILE, CERTIFICATE_FILE, CRL_FILE, KEY_FILE, pem_blocks
 from raftstorage.proto.util.files import sync_directory
 
 _CURRENT = "..data"
@@ -194,10 +195,9 @@ class Authority:
                     f"at {given[0]}"
                 )
             days = days or (old.days if old else CERTIFICATE_DAYS)
-            signing = CertificateAndKey(
-                self._file(number, _CERTIFICATE).read_bytes(), self._file(number, _KEY).read_bytes()
-            )
-            pair = x509.new_certificate(signing, name, granted_roles, given, days, self.now())
+            pair = x509.new_certificate(self._signer(number), name, granted_roles, given, days, self.now())
+            if old is not None:
+                self._replace_file(self._history_file(name), b"".join(self._certificates_of(name)))
             self._write(name, pair)
             self._reconcile()
         return x509.parse_certificate(pair.certificate)
@@ -231,8 +231,10 @@ class Authority:
             sync_directory(parent)
             self._reconcile()
 
-    def revoke(self, name: str) -> None:
-        """Add the certificate called `name` to its CA's revocation list, and delete its TLS directory.
+    def revoke(self, name: str) -> int:
+        """Revoke the current and earlier certificates called `name`, and delete their TLS directory.
+
+        Returns the number of revoked certificates.
 
         Raises CommandError if the certificate does not exist, or if its CA has been removed and is therefore no
         longer trusted.
@@ -244,26 +246,25 @@ class Authority:
                 raise CommandError(
                     f"{self.path} has no certificate {name} (available: {', '.join(self.issued())})", 2
                 )
-            signer = _read_certificate(there).authority
-            numbers = [number for number, facts in self.authorities().items() if facts.name == signer]
-            if not numbers:
+            numbers = {facts.name: number for number, facts in self.authorities().items()}
+            by_authority: dict[int, list[bytes]] = {}
+            for certificate in self._certificates_of(name):
+                if number := numbers.get(x509.parse_certificate(certificate).authority):
+                    by_authority.setdefault(number, []).append(certificate)
+            if not by_authority:
                 raise CommandError(
                     f"cannot revoke {name}: its CA is not in {self.path}, so nodes and clients that use "
                     "this directory's files already reject it"
                 )
-            subdirectory = self.path / _AUTHORITY / str(numbers[0])
-            pair = CertificateAndKey(
-                (subdirectory / _CERTIFICATE).read_bytes(), (subdirectory / _KEY).read_bytes()
-            )
-            old = subdirectory / CRL_FILE
-            before = old.read_bytes() if old.exists() else b""
-            made = x509.build_crl(pair, before, there.read_bytes(), self.now())
-            fresh = create_directory(self.path / _AUTHORITY, {CRL_FILE: made}, ".new-")
-            (fresh / CRL_FILE).replace(old)
-            sync_directory(subdirectory)
+            for number, certificates in by_authority.items():
+                crl = self._file(number, CRL_FILE)
+                before = crl.read_bytes() if crl.exists() else b""
+                self._replace_file(crl, x509.build_crl(self._signer(number), before, certificates, self.now()))
+            self._history_file(name).unlink(missing_ok=True)
             (self.path / name).rename(self.path / _AUTHORITY / f".gone-{secrets.token_hex(6)}")
             sync_directory(self.path)
             self._reconcile()
+        return sum(map(len, by_authority.values()))
 
     # ---- internals -------------------------------------------------------------------------------------
 
@@ -273,6 +274,36 @@ class Authority:
 
     def _file(self, number: int, name: str) -> Path:
         return self.path / _AUTHORITY / str(number) / name
+
+    def _signer(self, number: int) -> CertificateAndKey:
+        return CertificateAndKey(
+            self._file(number, _CERTIFICATE).read_bytes(), self._file(number, _KEY).read_bytes()
+        )
+
+    def _history_file(self, name: str) -> Path:
+        return self.path / _AUTHORITY / f"{name}.pem"
+
+    def _certificates_of(self, name: str) -> list[bytes]:
+        """Return every known certificate called `name`.
+
+        Earlier releases kept no history, but a TLS directory's previous version may have one more certificate.
+        """
+        directory = self.path / name
+        paths = (
+            self._history_file(name),
+            directory / CERTIFICATE_FILE,
+            *directory.glob(f"{_VERSION}*/{CERTIFICATE_FILE}"),
+        )
+        blocks = {
+            block for path in paths if path.exists() for block in pem_blocks(path.read_bytes(), "CERTIFICATE")
+        }
+        return sorted(f"{block.strip()}\n".encode() for block in blocks)
+
+    def _replace_file(self, path: Path, content: bytes) -> None:
+        """Write a file in the CAs' directory, atomically and durably."""
+        fresh = create_directory(self.path / _AUTHORITY, {path.name: content}, ".new-")
+        (fresh / path.name).replace(path)
+        sync_directory(path.parent)
 
     def _ca_bundle(self) -> bytes:
         return b"".join(self._file(number, _CERTIFICATE).read_bytes() for number in reversed(self._numbers()))

@@ -110,8 +110,10 @@ def new_certificate(
     return _sign(builder, key, signing)
 
 
-def build_crl(authority: CertificateAndKey, before: bytes, certificate: bytes, now: datetime.datetime) -> bytes:
-    """Build a revocation list with the entries of the previous list, `before`, plus `certificate`.
+def build_crl(
+    authority: CertificateAndKey, before: bytes, certificates: Iterable[bytes], now: datetime.datetime
+) -> bytes:
+    """Build a revocation list with the entries of the previous list, `before`, plus `certificates`.
 
     The list stays valid until the CA expires, because it is regenerated only when a certificate is revoked.
     """
@@ -121,12 +123,14 @@ def build_crl(authority: CertificateAndKey, before: bytes, certificate: bytes, n
         raise ValueError("unsupported CA key: only elliptic-curve keys are supported")
     builder = x509.CertificateRevocationListBuilder(issuer_name=issuer.subject)
     builder = builder.last_update(now - MAX_CLOCK_SKEW).next_update(max(issuer.not_valid_after_utc, now))
+    serials = {x509.load_pem_x509_certificate(each).serial_number for each in certificates}
     for each in x509.load_pem_x509_crl(before) if before else ():
         builder = builder.add_revoked_certificate(each)
-    gone = x509.load_pem_x509_certificate(certificate).serial_number
-    entry = x509.RevokedCertificateBuilder().serial_number(gone).revocation_date(now).build()
-    made = builder.add_revoked_certificate(entry).sign(signing, hashes.SHA256())
-    return made.public_bytes(serialization.Encoding.PEM)
+        serials.discard(each.serial_number)
+    for serial in sorted(serials):
+        entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
+        builder = builder.add_revoked_certificate(entry)
+    return builder.sign(signing, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def parse_certificate(certificate: bytes) -> CertificateInfo:

@@ -12,6 +12,7 @@ from raftstorage.ops.errors import require_cryptography
 from raftstorage.ops.options import JsonOption, duration_option
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.auth import new_token, parse_role, read_tokens
+from raftstorage.proto.util.text import format_count
 from rich.console import Console
 from rich.table import Table
 
@@ -99,7 +100,7 @@ def issue(
         raise ValueError(
             "no certificate specified: give one or more names, or --all to renew all existing certificates"
         )
-    issued = []
+    issued, before = [], ca.issued()
     for name in dict.fromkeys(all_names):
         # With both names and --all, the other certificates are only renewed, and keep their roles and hosts.
         roles, hosts = (role, host) if not names or name in names else (None, None)
@@ -108,6 +109,12 @@ def issue(
         issued.append({"name": name, "directory": str(directory / name)} | _describe(facts))
         if not as_json:
             echo(f"{directory / name}: {', '.join(facts.roles)}{hosts_text}, until {facts.ends:%Y-%m-%d}")
+        if name in before and (lost := [each for each in before[name].roles if each not in facts.roles]):
+            echo(
+                f"warning: the previous certificate of {name} still grants {', '.join(lost)}. To end that, run "
+                f"`certs withdraw {name}`, and then repeat this command",
+                err=True,
+            )
     if as_json:
         print_json({"certificates": issued})
     _, authority = max(ca.authorities().items())
@@ -228,14 +235,19 @@ def withdraw(
     """Retire an old CA, or revoke a certificate.
 
     With a number, stop trusting that CA and delete its key; renew all its certificates first. With a name, revoke
-    that certificate, for example because its key has leaked.
+    that certificate and the certificates that it has replaced, for example because a key has leaked. Version
+    0.2.0 kept no record of renewals: to be sure about the certificates that it replaced, rotate the CA.
     """
     ca = _open_authority(directory)
     if number.isdecimal():
         ca.remove_authority(int(number))
-        text = f"removed authority {number} from every TLS directory in {directory}: deploy these directories"
+        text = (
+            f"removed authority {number} from every TLS directory in {directory}: deploy these directories, "
+            "and then restart the nodes one at a time, because open connections keep their access"
+        )
         print_result(text, {"removed_authority": int(number)}, as_json)
         return
-    ca.revoke(number)
-    text = f"{number} is revoked: copy ca.crl from each node's TLS directory in {directory} to that node"
+    earlier = ca.revoke(number) - 1
+    others = f", with {format_count(earlier, 'earlier certificate')}" if earlier else ""
+    text = f"{number} is revoked{others}: copy ca.crl from each node's TLS directory in {directory} to that node"
     print_result(text, {"revoked": number}, as_json)

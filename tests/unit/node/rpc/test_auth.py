@@ -25,6 +25,6 @@ def test_an_error_in_the_file_does_not_keep_a_revoked_token_valid(tmp_path: Path
     assert "line 2" in tokens.problem
     path.unlink()
     tokens.reload()
-    assert (tokens.known, "cannot be read" in tokens.problem) == ((crm,), True)
+    assert (tokens.known, "cannot be read" in tokens.problem) == ((), True)
     assert known(new.line) == (new,)
     assert tokens.problem == ""

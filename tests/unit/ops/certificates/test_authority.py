@@ -254,3 +254,17 @@ def test_revocation_reaches_every_tls_directory(home: Authority) -> None:
         assert certificate_id((ca_dir / "shop" / "tls.crt").read_text()) not in revoked
     with pytest.raises(CommandError, match=r"no certificate stranger \(available: db1, db2, shop\)"):
         home.revoke("stranger")
+
+
+def test_revoking_a_name_revokes_its_renewed_certificates_of_every_ca(tmp_path: Path) -> None:
+    ca, ids = Authority(tmp_path), []
+    for again in (False, True):
+        ca.create_authority(10, again=again)
+        for _ in range(3):
+            ca.issue("shop", roles=["writer"])
+            ids.append(certificate_id((tmp_path / "shop/tls.crt").read_text()))
+    ca.issue("node", roles=["peer"])
+    assert ca.revoke("shop") == 6
+    revoked = RevocationList(tmp_path / "node/ca.crl")
+    assert all(each in revoked for each in ids)
+    assert certificate_id((tmp_path / "node/tls.crt").read_text()) not in revoked
