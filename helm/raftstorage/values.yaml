@@ -49,6 +49,10 @@ clusterId: ""
 # drops one. With this value set, backups and `follow` cover all databases, and `helm test` and drills use the first.
 databases: []
 
+# Quotas of named databases, such as {shop: 10G}. A hook sets them after each install and upgrade. To remove a quota,
+# set it to none.
+quotas: {}
+
 node:
   tickMs: 50                     # length of one Raft tick, in milliseconds
   electionTicks: 10              # election timeout, in ticks

@@ -114,6 +114,16 @@ groups:
           summary: The disk of {{ $labels.instance }} is nearly full, or will be within a day.
           runbook: docs/operations/alerts.md#raftstoragediskfills
 
+      - alert: RaftStorageQuotaNearlyUsed
+        # Use the minimum, because a lagging node may not have finished a pack.
+        expr: |
+          min by (namespace, job, database) (raftstorage_database_quota_used_bytes / raftstorage_database_quota_bytes) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The database {{ $labels.job }}/{{ $labels.database }} uses {{ $value | humanizePercentage }} of its quota.
+          runbook: docs/operations/alerts.md#raftstoragequotanearlyused
+
       - alert: RaftStorageDiskSlow
         expr: |
           rate(raftstorage_node_wal_sync_seconds_sum[5m]) / rate(raftstorage_node_wal_sync_seconds_count[5m]) > 0.25

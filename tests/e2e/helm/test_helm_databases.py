@@ -73,3 +73,10 @@ def test_blob_store_values_have_no_effect_without_a_url(helm: str) -> None:
 def test_blob_store_must_not_overlap_a_backup(helm: str, other: str) -> None:
     with pytest.raises(AssertionError, match="needs its own location"):
         template(helm, ["blobStore.url=s3://bucket/blobs", other])
+
+
+def test_hook_sets_the_quotas_after_the_databases_exist(helm: str) -> None:
+    manifests = parse(template(helm, ["databases={shop,blog}", "quotas.shop=10G", "quotas.blog=none"]))
+    assert command(task_pod(manifests, "quotas")["spec"])[1:5] == ["database", "quota", "blog=none", "shop=10G"]
+    jobs = [manifests["Job", f"{NAME}-{name}"] for name in ("databases", "quotas")]
+    assert [job["metadata"]["annotations"]["helm.sh/hook-weight"] for job in jobs] == ["0", "1"]

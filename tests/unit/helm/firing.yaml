@@ -190,6 +190,22 @@ tests:
               summary: The disk of a is full, and the node rejects commits if it is the leader.
               runbook: docs/operations/alerts.md#raftstoragediskfull
 
+  - name: one of two databases is near its quota
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_database_quota_bytes{job="objects", instance="a", database="shop"}', values: '100x20'}
+      - {series: 'raftstorage_database_quota_used_bytes{job="objects", instance="a", database="shop"}', values: '95x20'}
+      - {series: 'raftstorage_database_quota_bytes{job="objects", instance="a", database="blog"}', values: '100x20'}
+      - {series: 'raftstorage_database_quota_used_bytes{job="objects", instance="a", database="blog"}', values: '85x20'}
+    alert_rule_test:
+      - alertname: RaftStorageQuotaNearlyUsed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, database: shop}
+            exp_annotations:
+              summary: The database objects/shop uses 95% of its quota.
+              runbook: docs/operations/alerts.md#raftstoragequotanearlyused
+
   - name: a slow disk, a starved processor, a wrong clock, and more work than the nodes can do
     interval: 1m
     input_series:
