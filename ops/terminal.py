@@ -10,6 +10,7 @@ import codecs
 import inspect
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -34,6 +35,8 @@ P = ParamSpec("P")
 EXIT_BROKEN_PIPE = 141
 #: The width of tables, in columns, when the output is not a terminal.
 NON_TERMINAL_WIDTH = 160
+#: The control characters other than tab and newline, and the characters that reorder text.
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _ERROR_HANDLER_NAME = "raftstorage.ascii_fallback"
 #: ASCII replacements for the symbols that commands print. Sparkline bars become digits for their heights.
 _ASCII_REPLACEMENTS = {NO_VALUE: "-", "✓": "+", **dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))}
@@ -165,13 +168,18 @@ def _exit_on_broken_pipe() -> NoReturn:
     raise typer.Exit(EXIT_BROKEN_PIPE) from None
 
 
+def _escape_controls(text: str) -> str:
+    """Show control characters as escape sequences. Any message may quote text that a client has stored."""
+    return _CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+
+
 def echo(text: str, err: bool = False) -> None:
     """Print a line and flush it. `typer.echo` is not used because it writes UTF-8 to an ASCII terminal."""
     stream = sys.stderr if err else sys.stdout
     if stream is None:
         return
     try:
-        stream.write(f"{text}\n")
+        stream.write(f"{_escape_controls(text)}\n")
         stream.flush()
     except BrokenPipeError:
         _exit_on_broken_pipe()
@@ -179,7 +187,7 @@ def echo(text: str, err: bool = False) -> None:
 
 def prompt(question: str) -> str:
     """Prompt the user and return the reply. Raises CommandError if standard input is at end of file."""
-    sys.stderr.write(question)
+    sys.stderr.write(_escape_controls(question))
     sys.stderr.flush()
     if not (answer := sys.stdin.readline()):
         raise CommandError("cannot ask for confirmation, because there is no input: use --yes", 2)
@@ -200,7 +208,7 @@ def print_result(text: str, fields: dict[str, Any], as_json: bool) -> None:
 
 def _fail(message: str, exit_code: int) -> None:
     Console(stderr=True, soft_wrap=True).print(
-        f"raftstorage: {message}", style="red", markup=False, highlight=False
+        f"raftstorage: {_escape_controls(message)}", style="red", markup=False, highlight=False
     )
     raise typer.Exit(exit_code)
 

@@ -15,6 +15,7 @@ from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.transactions.errors import failure, not_leader
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import REQUEST_ROLES
+from raftstorage.proto.util.text import sanitize_text
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -165,6 +166,8 @@ class Responder:
 
     def _annotate_failure(self, failure: pb.Failure) -> None:
         """Add the leader's address or a retry delay to a failure, and record the rejection."""
+        if not failure.message.isprintable():  # it quotes a site that an earlier release stored unchecked
+            failure.message = sanitize_text(failure.message, len(failure.message))
         if failure.reason == pb.NOT_LEADER:
             failure.leader.CopyFrom(self._accounting.leader())
         elif failure.reason == pb.BUSY and not failure.retry_after_ms:

@@ -70,8 +70,11 @@ def run_on_databases(
     for name in list_names(addresses, timeout):
         try:
             outcomes[name] = run(join_database(",".join(nodes), name))
-        except (CommandError, ClusterError) as error:
-            outcomes[name] = Outcome({"error": str(error)}, f"failed: {error}", 1)
+        except typer.Exit:
+            raise
+        except Exception as error:  # what a tenant has stored can cause any error
+            reason = str(error) if isinstance(error, CommandError | ClusterError) else repr(error)
+            outcomes[name] = Outcome({"error": reason}, f"failed: {reason}", 1)
         if not as_json:
             echo("\n  ".join([f"database {name}:", *outcomes[name].text.splitlines()]))
     if as_json:

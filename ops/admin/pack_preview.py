@@ -16,6 +16,7 @@ from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.pack import require_past
+from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.proto.records import references, unwrap
@@ -60,7 +61,7 @@ class PackPreview:
             f"{format_count(self.removed_records, 'record')} ({format_size(self.removed_bytes)}){garbage}"
         )
         for name, count in list(self.garbage_classes.items())[:MAX_LISTED_CLASSES]:
-            yield f"  {count:,} {name}"
+            yield f"  {count:,} {printable(name)}"
         if len(self.garbage_classes) > MAX_LISTED_CLASSES:
             unlisted = len(self.garbage_classes) - MAX_LISTED_CLASSES
             yield f"  and objects of {format_count(unlisted, 'more class', 'more classes')}"

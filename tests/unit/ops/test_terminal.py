@@ -125,3 +125,14 @@ def test_undo_accepts_a_user_name_that_is_not_utf8(database: str) -> None:
     tid = run("log", "-n", "1", address=database).split()[0]
     run("undo", tid, "--user", os.fsdecode(b"Zo\xeb"), address=database)
     assert f"  Zo\N{REPLACEMENT CHARACTER}  undo {tid}" in run("log", "-n", "1", address=database)
+
+
+def test_results_and_errors_show_control_characters_as_text(capsys: pytest.CaptureFixture[str]) -> None:
+    @cli_command
+    def command() -> None:
+        echo("Zoë\x1b[2J\r\x9b\tend")
+        raise ValueError("\x1b[2J")
+
+    with pytest.raises(typer.Exit):
+        command()
+    assert capsys.readouterr() == ("Zoë\\x1b[2J\\r\\x9b\tend\n", "raftstorage: \\x1b[2J\n")
