@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import zope.interface
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.blob_staging import BlobReader
+from raftstorage.client.storage.commit import check_not_nested
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.storage.snapshot_reader import NO_REVISION, ObjectRevision
 from raftstorage.client.storage.transaction_reader import CommittedTransaction
@@ -204,6 +205,7 @@ class _ActiveTransaction:
 
     def __init__(self, storage: MemoryStorage, transaction: Any, tid: bytes | None, status: str | bytes) -> None:
         self.transaction = transaction
+        self.thread = threading.current_thread()
         self.header = build_header(transaction, tid, status)
         self.records: dict[bytes, Record] = {}
         self.files: dict[bytes, Path] = {}
@@ -507,11 +509,13 @@ class MemoryStorage(ConflictResolvingStorage):
             status: The transaction's status character.
 
         Raises:
-            StorageTransactionError: The transaction has already begun, or `tid` is not after the last committed
+            StorageTransactionError: This thread is already committing, or `tid` is not after the last committed
                 tid.
         """
         if self.tpc_transaction() is transaction:
             raise POSException.StorageTransactionError("tpc_begin was already called for this transaction")
+        if (current := self._active) is not None:
+            check_not_nested(current.thread)
         active = _ActiveTransaction(self, transaction, tid, status)
         # `extend` and `map` run in C, so an interrupt cannot occur between acquiring the lock and recording that
         # it is held.

@@ -25,6 +25,15 @@ from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction
 LEADER_CHECK_SECONDS = 2.0
 
 
+def check_not_nested(owner: threading.Thread | None) -> None:
+    """Raise StorageTransactionError if this thread is already the `owner` of the commit lock."""
+    if owner is threading.current_thread():
+        raise POSException.StorageTransactionError(
+            "cannot begin a commit: this thread is already committing through the same storage, and would wait "
+            "for itself. Change objects through only one connection to each database in a transaction"
+        )
+
+
 class Committer:
     """Admits one transaction of a storage at a time, and takes it through the phases of a commit.
 
@@ -37,6 +46,7 @@ class Committer:
         self.read_only_reason: tuple[str, ...] = ()
         self._commit_lock = threading.Lock()
         self._phase: Phase | None = None
+        self._owner: threading.Thread | None = None  # the thread that began `_phase`
         self._last_leader_failure = -math.inf, ""  # time and message of the last failed leader check
         #: Its attribute `epoch` is the rollback epoch in which this thread's transaction began.
         self.thread_state = threading.local()
@@ -67,6 +77,8 @@ class Committer:
         phase = self._phase
         if phase is not None and phase.transaction is transaction:
             raise POSException.StorageTransactionError("tpc_begin was already called for this transaction")
+        if phase is not None:
+            check_not_nested(self._owner)
         # `extend` and `map` acquire the lock and record that in one atomic step. An asynchronous exception, such
         # as Ctrl-C, therefore arrives either before the lock is acquired or after `taken` shows that it is.
         taken: list[bool] = []
@@ -81,6 +93,7 @@ class Committer:
                 self._require_leader(waited)
             active = ActiveTransaction(self._storage, transaction, tid, status, epoch)
             active.message.snapshot = snapshot
+            self._owner = threading.current_thread()
             self._phase = active
         except BaseException:
             if any(taken):
@@ -172,6 +185,8 @@ class Committer:
     def copy_transactions(self, other: Any, *, progress: Callable[[int, int], object] | None) -> None:
         """Copy all transactions of another storage in order, with their tids, metadata and blobs."""
         self.require_writable()
+        if self._phase is not None:
+            check_not_nested(self._owner)
         with self._commit_lock, zodb_errors():
             restore_all(self._storage.cluster, other, progress, self._storage.delivery_timeout)
 

@@ -563,7 +563,7 @@ class ClientStorage(ConflictResolvingStorage):
         Raises:
             ReadOnlyError: The storage is read-only.
             ReadConflictError: The cluster was rolled back after the transaction began.
-            StorageTransactionError: `tpc_begin` was already called for this transaction.
+            StorageTransactionError: This transaction, or another one in this thread, is already being committed.
             InvalidRequest: The transaction's user, description or extension is too long.
             ClientDisconnected: The call waited for other commits, and the cluster has no leader.
         """
