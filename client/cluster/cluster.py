@@ -821,6 +821,14 @@ class Cluster:
         """Return whether any replica is connected."""
         return bool(run_in_loop(self._replicas.table.connected))
 
+    def raise_if_refused(self) -> None:
+        """Raise the nodes' refusal, such as NoSuchDatabase, if it has left this client without a connection.
+
+        This is for callers that wait for invalidations, and so send no request that could fail.
+        """
+        if self._replicas.refused:
+            run_in_loop(self._replicas.has_connection)
+
     def is_replaced(self) -> bool:
         """Return whether a different cluster now runs at the addresses, and no original node is connected."""
 

@@ -22,6 +22,7 @@ from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 from transaction.interfaces import TransientError
 
+from ..storage.errors import zodb_errors
 from ..storage.features import StorageFeatures
 from ..zodb import POSException
 from .history import decode_text
@@ -420,6 +421,9 @@ class ChangeFeed:
                 last, is_cluster = self._latest_tid(), self._features.has_cluster
                 # A cluster that is behind the feed may have been rolled back, so read from it to find out.
                 if last == self._read_to or (last < self._read_to and not (is_cluster and self._is_tid)):
+                    if is_cluster:
+                        with zodb_errors():
+                            self._storage.cluster.raise_if_refused()
                     return False
                 self._up_to = max(last, self._read_to)
                 read = _read_cluster_pages if is_cluster else _read_iterator_pages
