@@ -71,6 +71,13 @@
       </description>
     </key>
 
+    <key name="commit-first" datatype=".parse_boolean" required="no">
+      <description>
+        If on, the storage commits before the transaction's other resources, such as outgoing mail. If transactions
+        change several databases, use the same value for all storages in all processes.
+      </description>
+    </key>
+
     <key name="consistency" datatype=".parse_consistency" required="no">
       <description>
         Which commits a new transaction sees. snapshot: the commits that this client has been notified of.

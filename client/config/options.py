@@ -49,6 +49,7 @@ OPTIONS: dict[str, Callable[[str], Any]] = {
     "wait": parse_boolean,
     "wait_timeout": parse_duration,
     "commit_timeout": parse_duration,
+    "commit_first": parse_boolean,
     "consistency": parse_consistency,
     "cache_size": parse_size,
     "cache_path": str,

@@ -20,7 +20,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client.cluster.admin import GC_SKIPPED_MESSAGE
 from raftstorage.client.errors import CommitOutcomeUnknown
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
-from raftstorage.client.storage.multidb import ADVICE
+from raftstorage.client.storage.multidb import ADVICE, is_same_location
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -79,7 +79,7 @@ class Database:
             raise ValueError(f"database_name {database_name!r} already in databases")
         key = storage.sortKey()
         for name, other in databases.items():
-            if key.startswith("raftstorage:") and other.storage.sortKey() == key:
+            if is_same_location(key, other.storage.sortKey()):
                 raise ValueError(f"databases {name!r} and {database_name!r} have the same location: {ADVICE}")
         self.classes = classes
         self.database_name = database_name

@@ -34,6 +34,17 @@ LIST_REFERENCE_OPCODES = b"eQ"
 _names: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
+def make_sort_key(cluster_id: str, commit_first: bool) -> str:
+    """Return the sort key for a database. "!" sorts before the paths, addresses and numbers of other resources."""
+    return f"{'!' if commit_first else ''}raftstorage:{cluster_id}"
+
+
+def is_same_location(key: str, other_key: str | None) -> bool:
+    """Return whether two sort keys belong to `ClientStorage`s of the same database."""
+    location = key.removeprefix("!")
+    return location.startswith("raftstorage:") and other_key in (location, f"!{location}")
+
+
 def check_distinct_clusters(storage: Any) -> bool:
     """Check that no other database writes to the same location. Called from `registerDB` and `tpc_begin`.
 
@@ -46,11 +57,15 @@ def check_distinct_clusters(storage: Any) -> bool:
     if storage.isReadOnly():
         return True
     for name, other in database.others.items():
-        if _writable_sort_key(other) == storage.sortKey():
+        if is_same_location(storage.sortKey(), _writable_sort_key(other)):
             raise ValueError(f"databases {name!r} and {database.name!r} have the same location: {ADVICE}")
     if database.name not in DEFAULT_NAMES:
         for each, name in list(_names.items()):
-            if name != database.name and each.is_connected() and each.sortKey() == storage.sortKey():
+            if (
+                name != database.name
+                and each.is_connected()
+                and is_same_location(storage.sortKey(), each.sortKey())
+            ):
                 log.warning("databases %r and %r have the same location: %s", name, database.name, ADVICE)
         _names[storage] = database.name
     return True

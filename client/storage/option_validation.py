@@ -87,6 +87,7 @@ _RULES: dict[str, _Rule] = {
     "wait_timeout": _TIMEOUT,
     "commit_timeout": _TIMEOUT,
     "consistency": _Rule(f"one of {', '.join(CONSISTENCIES)}", lambda value: value in CONSISTENCIES).or_none(),
+    "commit_first": _FLAG,
     "pack_gc": _FLAG,
     "cache_size": _Rule("a number of bytes, 0 or more", _in_range(Real, 0), _is_number),
     "cache_path": _PATH,

@@ -46,7 +46,7 @@ from .lifecycle import (
     take_deferred_attributes,
 )
 from .load import MAX_TID, Loader
-from .multidb import LIST_REFERENCE_OPCODES, mark_referenced_databases
+from .multidb import LIST_REFERENCE_OPCODES, make_sort_key, mark_referenced_databases
 from .notifier import Notifier
 from .oids import OidAllocator
 from .option_validation import MAX_TIMEOUT_SECONDS, validate_options
@@ -92,6 +92,9 @@ class ClientStorage(ConflictResolvingStorage):
             acknowledged before it began; if no leader responds within half a second, it behaves like "snapshot".
             With "linearizable", it waits for a leader instead. In an embedded database, "latest" behaves like
             "linearizable". The default is "snapshot" for a cluster and "latest" for an embedded database.
+        commit_first: Commit before the transaction's other resources, such as outgoing mail, so that a conflict
+            after a failover does not repeat their work. This changes the order of locks: if transactions change
+            several databases, use the same value for all storages in all processes.
         pack_gc: Whether `pack` removes unreferenced objects by default. None removes them unless other databases
             may refer to them.
         cache_size: Size of the record cache in bytes. All connections share this cache.
@@ -154,6 +157,7 @@ class ClientStorage(ConflictResolvingStorage):
         wait_timeout: float = 30.0,
         commit_timeout: float = 60.0,
         consistency: Literal["snapshot", "latest", "linearizable"] | None = None,
+        commit_first: bool = False,
         pack_gc: bool | None = None,
         cache_size: int = DEFAULT_BYTES,
         cache_path: str | os.PathLike[str] | None = None,
@@ -225,6 +229,7 @@ class ClientStorage(ConflictResolvingStorage):
 
         self._name = name or unused[0].location
         self.pack_gc = pack_gc
+        self._commit_first = commit_first
         self._max_read_ahead = read_ahead
         self.delivery_timeout = DELIVERY_TIMEOUT_SECONDS
         # An embedded database has no other replica to fall back on, and users of a local file expect no stale
@@ -314,9 +319,9 @@ class ClientStorage(ConflictResolvingStorage):
     def sortKey(self) -> str:  # noqa: N802
         """Return the key by which ZODB orders storages in a commit.
 
-        It is the same for all clients of a database.
+        It is the same for all clients of a database that have the same `commit_first`.
         """
-        return f"raftstorage:{self.cluster.cluster_id}"
+        return make_sort_key(self.cluster.cluster_id, self._commit_first)
 
     def is_connected(self, test: bool = False) -> bool:
         """Return whether any node is connected. Writes also need a leader. `test` is ignored, as in ZEO."""

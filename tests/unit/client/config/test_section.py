@@ -51,6 +51,7 @@ ALL = """
   wait off
   wait-timeout 2.5
   commit-timeout 7
+  commit-first on
   consistency linearizable
   cache-size 20MB
   cache-path /var/cache/records
@@ -88,6 +89,7 @@ def test_every_option_has_a_key_and_is_converted_for_the_constructor() -> None:
         "wait": False,
         "wait_timeout": 2.5,
         "commit_timeout": 7.0,
+        "commit_first": True,
         "consistency": "linearizable",
         "cache_size": 20 << 20,
         "cache_path": "/var/cache/records",
