@@ -12,13 +12,22 @@ from raftstorage.client.errors import RequestRefused
 from raftstorage.proto import storage_pb2 as pb
 
 from ..cluster import Call, Cluster
-from ..zodb import POSException
+from ..zodb import POSException, stack
 from .blob_staging import PendingBlobs
 from .errors import PackedAway, zodb_errors
 from .tpc import ActiveTransaction
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
+
+
+def refuse_blob_storage_wrapper() -> None:
+    """Raise ValueError if the caller is about to wrap a storage in ZODB's `BlobStorage`."""
+    if stack.is_opening_blob_storage():
+        raise ValueError(
+            "cannot use RaftStorage inside <blobstorage> or ZODB.blob.BlobStorage: that wrapper can neither commit "
+            "blobs to it nor pass on its invalidations. Remove the wrapper, and set blob-dir in <raftstorage>"
+        )
 
 
 def directory_opener(

@@ -33,7 +33,7 @@ from ..cluster import Call, Cluster
 from ..cluster.addresses import normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
-from .blobs import BlobTransfer, directory_opener
+from .blobs import BlobTransfer, directory_opener, refuse_blob_storage_wrapper
 from .commit import Committer
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .history import HistoryReader, TransactionIterator
@@ -180,6 +180,7 @@ class ClientStorage(ConflictResolvingStorage):
         registry: CollectorRegistry | None = None,
     ) -> None:
         validate_options(locals())
+        refuse_blob_storage_wrapper()
         wait_timeout = min(wait_timeout, MAX_TIMEOUT_SECONDS)
         if not read_only:
             commit_timeout = min(commit_timeout, MAX_TIMEOUT_SECONDS)
@@ -925,6 +926,7 @@ class ClientStorage(ConflictResolvingStorage):
 
     def supportsUndo(self) -> bool:  # noqa: N802
         """Return True, because the storage supports undo."""
+        refuse_blob_storage_wrapper()  # the only method that the wrapper's constructor calls
         return True
 
     def undo(

@@ -202,3 +202,15 @@ _DATABASE_METHODS = (
 def find_calling_database() -> CallingDatabase | None:
     """Return the database that this thread is opening, packing or committing to, or None."""
     return _find(*_DATABASE_METHODS)
+
+
+_BLOB_STORAGE_UNCHECKED = "a storage inside a BlobStorage is not refused"
+_BLOB_STORAGE_METHODS = (
+    _Method("ZODB.blob", "BlobStorage.__init__", lambda: True, _BLOB_STORAGE_UNCHECKED),
+    _Method("ZODB.config", "BlobStorage.open", lambda: True, _BLOB_STORAGE_UNCHECKED),
+)
+
+
+def is_opening_blob_storage() -> bool:
+    """Return whether this thread is opening ZODB's `BlobStorage` wrapper, or a `<blobstorage>` section."""
+    return bool(_find(*_BLOB_STORAGE_METHODS))

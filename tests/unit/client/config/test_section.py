@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import raftstorage.client
 import ZConfig
+import ZODB.blob
 import ZODB.config
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.config.options import OPTIONS
@@ -270,3 +271,18 @@ def test_the_documented_size_limits_match_the_code() -> None:
         description = text.partition(f'<key name="{key}"')[2].partition("</description>")[0]
         sizes = [SUFFIXES(size) for size in re.findall(r"\d+[MG]B", description)]
         assert sizes == [default, maximum]
+
+
+@pytest.mark.parametrize("has_blob_dir", [False, True])
+def test_blobstorage_section_is_refused_before_anything_is_created(tmp_path, has_blob_dir):
+    keys = f"directory {tmp_path}/data\n" + has_blob_dir * f"blob-dir {tmp_path}/cache\n"
+    wrapper = f"<blobstorage>\nblob-dir {tmp_path}/blobs\n<raftstorage>\n{keys}</raftstorage>\n</blobstorage>"
+    with pytest.raises(ValueError, match="Remove the wrapper"):
+        ZODB.config.storageFromString(f"%import raftstorage.client\n{wrapper}")
+    assert not (tmp_path / "data").exists()
+
+
+def test_blobstorage_class_is_refused(tmp_path, db_address, open_storage):
+    storage = open_storage(db_address)
+    with pytest.raises(ValueError, match="Remove the wrapper"):
+        ZODB.blob.BlobStorage(str(tmp_path / "blobs"), storage)

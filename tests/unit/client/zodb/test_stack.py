@@ -62,7 +62,7 @@ def test_application_class_with_the_name_of_a_zodb_class_is_ignored(caplog):
 
 
 def test_installed_zodb_has_every_inspected_method(caplog):
-    for method in (*vars(stack).values(), *stack._DATABASE_METHODS):
+    for method in (*vars(stack).values(), *stack._DATABASE_METHODS, *stack._BLOB_STORAGE_METHODS):
         if isinstance(method, stack._Method):
             method.check_installed()
     assert not caplog.records
