@@ -6,6 +6,9 @@ from collections.abc import Iterable
 
 from raftstorage.proto.databases import check_name, is_default_name, split_database
 
+#: "host:port,host:port", a `(host, port)` pair as in ZEO, or several addresses in either form.
+Addresses = str | tuple[str, int] | Iterable[str | tuple[str, int]]
+
 
 class FallbackName(str):
     """A database name from ZEO's `storage` key in a configuration file or a URI.
@@ -36,6 +39,24 @@ def parse_address(text: str) -> str:
     return f"{host}:{int(port)}"
 
 
+def list_addresses(addresses: Addresses) -> tuple[str, ...]:
+    """Return each address as unparsed text. Raises ValueError for an address that is neither text nor a pair."""
+    if isinstance(addresses, str):
+        return tuple(addresses.split(","))
+    parts = list(addresses) if isinstance(addresses, Iterable) else [addresses]
+    is_one_pair = len(parts) == 2 and isinstance(parts[1], int)
+    return (_format_address(parts),) if is_one_pair else tuple(map(_format_address, parts))
+
+
+def _format_address(address: object) -> str:
+    match address:
+        case str():
+            return address
+        case (str(host), int(port)):
+            return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+    raise ValueError(f'not an address: {address!r}. Use "host:port", or a pair of a host and an integer port')
+
+
 def parse_addresses(addresses: str | Iterable[str]) -> tuple[str, ...]:
     """Parse a comma-separated string or an iterable of addresses, and remove duplicates.
 
@@ -48,13 +69,13 @@ def parse_addresses(addresses: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(found)
 
 
-def parse_location(addresses: str | Iterable[str], database: str | None = None) -> tuple[tuple[str, ...], str]:
+def parse_location(addresses: Addresses, database: str | None = None) -> tuple[tuple[str, ...], str]:
     """Like `parse_addresses`, but the addresses may end in /NAME. Returns the addresses and the database name.
 
     `database` is the name that was given separately, if any. The returned name is "" if neither gives a name.
     Raises ValueError if an address or a name is invalid, or if the names differ.
     """
-    split = [split_database(part) for part in (addresses.split(",") if isinstance(addresses, str) else addresses)]
+    split = [split_database(part) for part in list_addresses(addresses)]
     names = dict.fromkeys(name for _, name in split if name)  # an ordered set
     if database:
         names.setdefault(database if isinstance(database, FallbackName) else check_name(database))
@@ -63,7 +84,7 @@ def parse_location(addresses: str | Iterable[str], database: str | None = None) 
     return parse_addresses(address for address, _ in split), next(iter(names), "")
 
 
-def normalize_location(addresses: str | Iterable[str]) -> tuple[str, ...]:
+def normalize_location(addresses: Addresses) -> tuple[str, ...]:
     """Return the normalized addresses, of which the last ends in /NAME if any did. See `parse_location`."""
     found, name = parse_location(addresses)
     return (*found[:-1], f"{found[-1]}/{name}") if name else found

@@ -30,7 +30,7 @@ from raftstorage.proto.transport.tls import TlsFiles, client_access
 
 from ..cache import DEFAULT_BYTES, RecordCache
 from ..cluster import Call, Cluster
-from ..cluster.addresses import normalize_location
+from ..cluster.addresses import Addresses, list_addresses, normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
 from .blobs import BlobTransfer, directory_opener, refuse_blob_storage_wrapper
@@ -76,10 +76,10 @@ class ClientStorage(ConflictResolvingStorage):
     OpenedBeforeFork.
 
     Args:
-        addresses: The addresses of some nodes, as "host:port,host:port" or as an iterable of "host:port". The
-            other nodes are discovered automatically. Alternatively, "embedded:DIR" opens the database in that
-            directory without a separate server, and any number of processes can share it. This requires
-            `raftstorage[node]`.
+        addresses: The addresses of some nodes, as "host:port,host:port", a `(host, port)` pair, or an iterable of
+            pairs or "host:port". The other nodes are discovered automatically. Alternatively, "embedded:DIR"
+            opens the database in that directory without a separate server, and any number of processes can
+            share it. This requires `raftstorage[node]`.
         storage: The name of the database, as in ZEO. The addresses may give it instead, as "host:port/NAME".
             Without a name, or with "1", the storage opens the cluster's default database.
         read_only: Make all writes raise ReadOnlyError.
@@ -149,7 +149,7 @@ class ClientStorage(ConflictResolvingStorage):
 
     def __init__(
         self,
-        addresses: str | Iterable[str],
+        addresses: Addresses,
         *,
         storage: str | None = None,
         read_only: bool = False,
@@ -174,7 +174,7 @@ class ClientStorage(ConflictResolvingStorage):
         tls: str | os.PathLike[str] | TlsFiles | None = None,
         token: str | None = None,
         token_file: str | os.PathLike[str] | None = None,
-        other_site: str | Iterable[str] | None = None,
+        other_site: Addresses | None = None,
         other_site_tls: str | os.PathLike[str] | TlsFiles | None = None,
         name: str | None = None,
         registry: CollectorRegistry | None = None,
@@ -190,7 +190,7 @@ class ClientStorage(ConflictResolvingStorage):
             "max_transaction_bytes": max_transaction_bytes,
             "blob_store": os.fspath(blob_store) if blob_store else None,
         }
-        targets = addresses if isinstance(addresses, str) else tuple(addresses)
+        targets = addresses if isinstance(addresses, str) else list_addresses(addresses)
 
         kind = Cluster if embedded_directory(targets) is None else EmbeddedCluster
         if kind is EmbeddedCluster and (tls, token, token_file) != (None, None, None):

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
         ("a:1,b:2", None, (("a:1", "b:2"), "")),
         ("a:1, b:2/shop", None, (("a:1", "b:2"), "shop")),
         (["a:1/shop", "[::1]:2/shop"], "shop", (("a:1", "[::1]:2"), "shop")),
+        (("a", 1), None, (("a:1",), "")),
+        ([("a", 1), ["::1", 2], "b:3/shop"], None, (("a:1", "[::1]:2", "b:3"), "shop")),
         ("unix:/run/shop", None, (("unix:/run/shop",), "")),
         ("a:1", FallbackName("any text"), (("a:1",), "any text")),
     ],
@@ -56,3 +58,9 @@ def test_a_name_that_earlier_releases_ignored_still_works_with_their_nodes(
     with closing(resolve_cluster(f"raftstorage://{cluster.addresses}?storage={name}")[0]()) as storage:
         assert storage.is_connected() and storage.getName() == cluster.addresses
     assert sum("opens its default database" in text for text in caplog.messages) == warnings
+
+
+@pytest.mark.parametrize("address", [7441, None, b"a:1", ("a", 0), [("a", "1")], ("a", 1, 2)])
+def test_an_address_in_another_form_is_rejected(address) -> None:
+    with pytest.raises(ValueError, match="not an address"):
+        ClientStorage(address)
