@@ -33,6 +33,7 @@ from ..cluster import Call, Cluster
 from ..cluster.addresses import Addresses, list_addresses, normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
+from ..zodb.blob_updates import protect_zodb_blob
 from .blobs import BlobTransfer, directory_opener, refuse_blob_storage_wrapper
 from .commit import Committer
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
@@ -785,7 +786,9 @@ class ClientStorage(ConflictResolvingStorage):
             Unsupported: The storage has no `blob_dir`.
         """
         with zodb_errors(oid):
-            return str(self._require_blobs().directory.load(oid, serial))
+            path = str(self._require_blobs().directory.load(oid, serial))
+        protect_zodb_blob(oid, path)
+        return path
 
     def openCommittedBlobFile(self, oid: bytes, serial: bytes, blob: Any = None) -> Any:  # noqa: N802
         """Open a committed blob for reading.

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from . import blob
+from . import blob, stack
 
 
 def set_committed_file(obj: blob.Blob, path: str) -> None:
@@ -21,6 +21,13 @@ def set_committed_file(obj: blob.Blob, path: str) -> None:
     obj._p_blob_committed = path
     if not path.endswith(blob.SAVEPOINT_SUFFIX):  # savepoint files are never evicted
         obj.__dict__["open"] = partial(_open_blob, obj)  # Blob does not support subclassing
+
+
+def protect_zodb_blob(oid: bytes, path: str) -> None:
+    """Call `set_committed_file` if a ZODB connection is loading the blob `oid` in this thread."""
+    load = stack.find_load()
+    if load is not None and isinstance(load.obj, blob.Blob) and load.obj._p_oid == oid:
+        set_committed_file(load.obj, path)
 
 
 def _open_blob(obj: blob.Blob, mode: str = "r") -> Any:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import transaction
-from raftstorage.client import Blob, Database, StateLoadError
+import ZODB
+from raftstorage.client import Blob, ClientDisconnected, Database, StateLoadError
 from raftstorage.client import open as open_database
+from zc.zlibstorage import ZlibStorage
 
 
 @pytest.fixture(scope="module")
@@ -58,3 +61,28 @@ def test_blob_whose_data_was_in_an_aborted_savepoint_is_refused(db: Database) ->
         with pytest.raises(StateLoadError, match="lost its data"):
             manager.commit()
         manager.abort()
+
+
+@pytest.mark.parametrize(("mode", "expected"), [("a", b"data+"), ("r+", b"+ata")])
+@pytest.mark.parametrize("wrap", [lambda storage: storage, ZlibStorage])
+def test_zodb_keeps_the_content_of_an_evicted_blob(
+    tmp_path, db_address, open_storage, wrap, mode, expected
+) -> None:
+    storage = open_storage(db_address, blob_dir=tmp_path / "blobs")
+    manager = transaction.TransactionManager()
+    db = ZODB.DB(wrap(storage))
+    blob = db.open(manager).root()["blob"] = Blob(b"data")
+    manager.commit()
+    blob._p_activate()
+    Path(blob.committed()).unlink()
+    with (
+        mock.patch("raftstorage.client.cluster.blobs.download", side_effect=ClientDisconnected("mock failure")),
+        pytest.raises(ClientDisconnected),
+    ):
+        blob.open(mode)
+    manager.abort()
+    with blob.open(mode) as file:
+        file.write(b"+")
+    manager.commit()
+    with db.transaction() as connection, connection.root()["blob"].open() as file:
+        assert file.read() == expected
