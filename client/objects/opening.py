@@ -9,6 +9,8 @@ from functools import partial
 from typing import Any, Never
 
 from ..config.options import parse_boolean
+from ..storage import ClientStorage
+from ..storage.blobs import TEMPORARY_BLOB_DIR
 from ..storage.option_validation import validate_options
 from .classes import ClassResolver, Renames
 from .database import Database
@@ -64,9 +66,9 @@ def open(  # noqa: A001
         strict: For tests. Untracked changes, such as appending to a plain list in an object, make the commit fail
             with UntrackedChange, and objects cannot be used after their transaction. Defaults to the environment
             variable RAFTSTORAGE_STRICT.
-        **options: Arguments for `ClientStorage`; `consistency` defaults to "latest" here. Parameters in a URI take
-            precedence. Options are not accepted with a storage object or a backup. An in-memory database ignores
-            them, and always supports blobs.
+        **options: Arguments for `ClientStorage`. Here, `consistency` defaults to "latest", and `blob_dir` to a
+            temporary directory that caches up to 1 GiB. Parameters in a URI take precedence. Options are
+            not accepted with a storage object or a backup. An in-memory database ignores them.
 
     Returns:
         The open database. Call its `close` method, or use it in a `with` block.
@@ -119,11 +121,16 @@ def _is_strict_by_default() -> bool:
         raise ValueError(f"{STRICT_VARIABLE}: {error}") from None
 
 
+def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
+    """Add the defaults in which `open` differs from `ClientStorage`."""
+    blobs = {"blob_dir": TEMPORARY_BLOB_DIR} if options.get("blob_dir") is None else {}
+    return {"consistency": DEFAULT_CONSISTENCY, **options, **blobs}
+
+
 def open_storage(location: str, options: dict[str, Any]) -> Any:
     """Open the storage for a location string, in any of the forms that `open` accepts."""
     if location.startswith(MEMORY_LOCATION):
         from ..memory import MemoryStorage
-        from ..storage import ClientStorage
 
         if location != MEMORY_LOCATION:
             raise ValueError(
@@ -142,7 +149,7 @@ def open_storage(location: str, options: dict[str, Any]) -> Any:
         from ..config.uri import resolve_cluster, resolve_embedded
 
         make, unknown = (resolve_cluster if location.startswith("raftstorage://") else resolve_embedded)(
-            location, **{"consistency": DEFAULT_CONSISTENCY, **options}
+            location, **_with_defaults(options)
         )
         if unknown:
             raise ValueError(f"{location}: unknown URI parameters: {', '.join(unknown)}")
@@ -158,6 +165,4 @@ def open_storage(location: str, options: dict[str, Any]) -> Any:
             f"{location!r} is not a database location. For a database in that directory, use "
             f'"embedded:{location}". {BUILTIN_OPEN_HINT}'
         )
-    from ..storage import ClientStorage
-
-    return ClientStorage(location, **{"consistency": DEFAULT_CONSISTENCY, **options})
+    return ClientStorage(location, **_with_defaults(options))

@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import shutil
+import tempfile
+import threading
+import weakref
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.cluster import blobs as remote
 from raftstorage.client.errors import RequestRefused
@@ -14,54 +20,128 @@ from raftstorage.proto import storage_pb2 as pb
 from ..cluster import Call, Cluster
 from ..zodb import POSException, stack
 from .blob_staging import PendingBlobs
-from .errors import PackedAway, zodb_errors
+from .errors import ClientDisconnected, PackedAway, zodb_errors
 from .tpc import ActiveTransaction
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
+
+#: The `blob_dir` that selects a temporary directory. It is compared by identity.
+TEMPORARY_BLOB_DIR = Path("<temporary>")
+#: The size limit of a temporary blob directory, which may be in memory.
+TEMPORARY_CACHE_BYTES = 1 << 30
 
 
 def refuse_blob_storage_wrapper() -> None:
     """Raise ValueError if the caller is about to wrap a storage in ZODB's `BlobStorage`."""
     if stack.is_opening_blob_storage():
         raise ValueError(
-            "cannot use RaftStorage inside <blobstorage> or ZODB.blob.BlobStorage: that wrapper can neither commit "
-            "blobs to it nor pass on its invalidations. Remove the wrapper, and set blob-dir in <raftstorage>"
+            "cannot use RaftStorage inside <blobstorage> or ZODB.blob.BlobStorage: that wrapper can neither "
+            "commit blobs nor pass on invalidations. Remove the wrapper, and set blob-dir in <raftstorage>"
         )
 
 
-def directory_opener(
-    path: str, shared: bool, size: int | None, check_percent: int, timeout: float
-) -> Callable[..., BlobDirectory]:
-    """Return the constructor of `BlobDirectory`, with a storage's options. Raises Unsupported without POSIX."""
+def _import_blob_directory() -> type[BlobDirectory]:
     try:
         from ..blobs import BlobDirectory
     except ModuleNotFoundError as error:
         if error.name != "fcntl":
             raise
         raise POSException.Unsupported("blobs need a POSIX system") from error
-    return partial(
-        BlobDirectory, path, shared=shared, size=size, check_percent=check_percent, lock_timeout=timeout
-    )
+    return BlobDirectory
+
+
+@dataclass(frozen=True)
+class BlobOptions:
+    """A storage's options for its `BlobDirectory`. Without a `path`, the directory is temporary."""
+
+    path: str | None
+    shared: bool
+    size: int | None
+    check_percent: int
+    lock_timeout: float
+
+    def __post_init__(self) -> None:
+        if self.path is not None:
+            _import_blob_directory()  # fail in the storage's constructor, even if it connects in the background
+
+
+class _PrivateDirectory:
+    """A temporary directory that only this user can read. It is removed at exit, but not by a forked child."""
+
+    def __init__(self) -> None:
+        self.path = Path(tempfile.mkdtemp(prefix="raftstorage-blobs-"))
+        self.remove = weakref.finalize(self, self._remove, self.path, os.getpid())
+
+    @staticmethod
+    def _remove(path: Path, pid: int) -> None:
+        if pid == os.getpid():
+            shutil.rmtree(path, ignore_errors=True)
+
+    def ensure_exists(self) -> None:
+        """Create the directory again, with the same permissions, if a cleaner has deleted it."""
+        self.path.mkdir(0o700, exist_ok=True)
+        if self.path.lstat().st_uid != os.geteuid():
+            raise PermissionError(
+                f"cannot use the temporary blob directory {self.path}: another user owns it. Open the database "
+                "with a blob_dir"
+            )
 
 
 class BlobTransfer:
     """Opens a storage's blob directory, downloads the files that it lacks, and stages new files for upload."""
 
-    def __init__(
-        self, cluster: Cluster, open_directory: Callable[..., BlobDirectory], last_pack: Callable[[], bytes]
-    ) -> None:
+    def __init__(self, cluster: Cluster, options: BlobOptions, last_pack: Callable[[], bytes]) -> None:
         self.cluster = cluster
+        self._lock_timeout = options.lock_timeout
         self._last_pack = last_pack
-        site = cluster.site
-        self.directory = open_directory(
-            cluster.cluster_id, self._fetch, timelines=site.names, fetch_checksum=self._fetch_size_and_checksum
+        self._lock = threading.RLock()  # reentrant, because a signal handler may close the storage
+        self._temporary: _PrivateDirectory | None = None
+        self._directory: BlobDirectory | None = None
+        if options.path is not None:
+            self._directory = self._open(
+                options.path, shared=options.shared, size=options.size, check_percent=options.check_percent
+            )
+
+    def _open(self, path: str | Path, **cache_options: Any) -> BlobDirectory:
+        site = self.cluster.site
+        directory = _import_blob_directory()(
+            path,
+            self.cluster.cluster_id,
+            self._fetch,
+            timelines=site.names,
+            fetch_checksum=self._fetch_size_and_checksum,
+            lock_timeout=self._lock_timeout,
+            **cache_options,
         )
         try:
-            self.directory.check_timeline(site.origin, site.names)
+            directory.check_timeline(site.origin, site.names)
         except BaseException:
-            self.directory.close()
+            directory.close()
             raise
+        return directory
+
+    @property
+    def directory(self) -> BlobDirectory:
+        """The blob directory. A temporary directory is created on first use."""
+        if self._directory is not None and self._temporary is None:
+            return self._directory
+        with self._lock:
+            if self.cluster.is_closed:
+                raise ClientDisconnected("the storage is closed")
+            self._temporary = self._temporary or _PrivateDirectory()
+            if self._directory is None:
+                self._directory = self._open(self._temporary.path, size=TEMPORARY_CACHE_BYTES)
+            self._temporary.ensure_exists()
+            return self._directory
+
+    def close(self) -> None:
+        """Close the directory, and remove it if it is temporary. Close the cluster first."""
+        with self._lock:
+            if self._directory is not None:
+                self._directory.close()
+            if self._temporary is not None:
+                self._temporary.remove()
 
     def _fetch(self, oid: bytes, serial: bytes, descriptor: int) -> int:
         at_least = min(serial, self.cluster.invalidations.last)

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 from raftstorage.proto.transport.tls import TlsFiles
 
+from .blobs import TEMPORARY_BLOB_DIR
+
 log = logging.getLogger(__name__)
 
 CONSISTENCIES = ("snapshot", "latest", "linearizable")
@@ -152,7 +154,9 @@ def validate_options(options: Mapping[str, Any], *, all_ignored: bool = False) -
 
 def _is_ignored(name: str, options: Mapping[str, Any]) -> bool:
     """Return whether the other options leave this option without effect."""
-    has_blob_cache = options.get("blob_dir") is not None and not options.get("shared_blob_dir")
+    has_blob_cache = options.get("blob_dir") not in (None, TEMPORARY_BLOB_DIR) and not options.get(
+        "shared_blob_dir"
+    )
     if name == "blob_cache_size":
         return not has_blob_cache
     if name == "blob_cache_size_check":

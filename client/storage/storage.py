@@ -34,7 +34,7 @@ from ..cluster.addresses import Addresses, list_addresses, normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..zodb import ConflictResolvingStorage, POSException, interfaces
 from ..zodb.blob_updates import protect_zodb_blob
-from .blobs import BlobTransfer, directory_opener, refuse_blob_storage_wrapper
+from .blobs import TEMPORARY_BLOB_DIR, BlobOptions, BlobTransfer, refuse_blob_storage_wrapper
 from .commit import Committer
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .history import HistoryReader, TransactionIterator
@@ -105,7 +105,7 @@ class ClientStorage(ConflictResolvingStorage):
         zone: The zone in which this process runs, matching the nodes' `--zone`. Reads go to nodes in that zone
             while any are available. Defaults to the environment variable RAFTSTORAGE_ZONE.
         blob_dir: A directory that caches blob files, and that several processes can share. Without it, the blob
-            methods raise Unsupported.
+            methods raise Unsupported, except that `open` uses a temporary directory.
         shared_blob_dir: Give `blob_dir` the layout of a FileStorage's blob directory, and never evict its files.
         blob_cache_size: Approximate size limit of `blob_dir` in bytes. None means unlimited.
         blob_cache_size_check: Check the size of `blob_dir` each time this percentage of `blob_cache_size` has
@@ -146,7 +146,7 @@ class ClientStorage(ConflictResolvingStorage):
     _history: HistoryReader = deferred_attribute()
     _loader: Loader = deferred_attribute()
     _oids: OidAllocator = deferred_attribute()
-    _blobs: BlobTransfer = deferred_attribute()  # only set if there is a blob_dir
+    _blobs: BlobTransfer = deferred_attribute()
 
     def __init__(
         self,
@@ -240,19 +240,19 @@ class ClientStorage(ConflictResolvingStorage):
         self._consistency = "linearizable" if is_fresh else consistency or "snapshot"
         self._notifier = Notifier(self)
         self._lock = threading.RLock()  # not used here, but DemoStorage uses its underlying storage's `_lock`
-        open_blobs = None
-        if blob_dir is not None:
-            self.blob_dir = os.fspath(blob_dir)
-            open_blobs = directory_opener(
-                self.blob_dir, shared_blob_dir, blob_cache_size, blob_cache_size_check, wait_timeout
-            )
+        self._has_blobs = blob_dir is not None
+        self.blob_dir = None if blob_dir is None or blob_dir is TEMPORARY_BLOB_DIR else os.fspath(blob_dir)
+        blob_options = BlobOptions(
+            self.blob_dir, shared_blob_dir, blob_cache_size, blob_cache_size_check, wait_timeout
+        )
+        if self._has_blobs:
             zope.interface.alsoProvides(self, interfaces.IBlobStorage, interfaces.IBlobStorageRestoreable)
 
         def open_all(make: Callable[[], Cluster], timeout: float) -> None:
             with zodb_errors():
                 opened = open_cached(make, cache_size, cache_path, timeout)
                 try:
-                    blobs = None if open_blobs is None else BlobTransfer(opened.cluster, open_blobs, self.lastPack)
+                    blobs = BlobTransfer(opened.cluster, blob_options, self.lastPack)
                 except BaseException:
                     opened.close()
                     raise
@@ -266,7 +266,7 @@ class ClientStorage(ConflictResolvingStorage):
         else:
             self._opener = BackgroundOpener(self._name, make, open_all, wait_timeout)
 
-    def _attach(self, opened: CachedCluster, blobs: BlobTransfer | None) -> None:
+    def _attach(self, opened: CachedCluster, blobs: BlobTransfer) -> None:
         """Set the attributes that exist only once a node is connected.
 
         Threads that read them earlier wait for this.
@@ -282,8 +282,7 @@ class ClientStorage(ConflictResolvingStorage):
         if cluster.limits.read_only:
             self._committer.is_read_only = True
             self._committer.read_only_reason = ("this client does not have the writer role",)
-        if blobs is not None:
-            self._blobs = blobs
+        self._blobs = blobs
 
     def detach_after_fork(self) -> None:
         """Stop using the parent process's resources. `strand` is an alias.
@@ -311,8 +310,7 @@ class ClientStorage(ConflictResolvingStorage):
             return
         self._opened.close()
         self.cluster.metrics.watch_cache(None)
-        if self.blob_dir is not None:
-            self._blobs.directory.close()
+        self._blobs.close()
 
     def getName(self) -> str:  # noqa: N802
         """Return the storage's `name`, which defaults to its addresses."""
@@ -851,7 +849,7 @@ class ClientStorage(ConflictResolvingStorage):
             active.restore(oid, data, prev_txn)
 
     def _require_blobs(self) -> BlobTransfer:
-        if self.blob_dir is None:
+        if not self._has_blobs:
             raise POSException.Unsupported("the storage was opened without a blob_dir")
         return self._blobs
 
