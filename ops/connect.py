@@ -32,6 +32,15 @@ def check_addresses(text: str) -> None:
         parse_location(text)
 
 
+def require_existing(addresses: str) -> None:
+    """Raise EmbeddedError if opening `addresses` for writing would create a database. For dry runs."""
+    from raftstorage.client.cluster.connect import CONNECT_TIMEOUT_SECONDS, open_cluster
+
+    if addresses.startswith("embedded:"):
+        with open_cluster(addresses, "dry run", CONNECT_TIMEOUT_SECONDS, read_only=True):
+            pass
+
+
 @contextmanager
 def open_client(
     addresses: str, wait_timeout: float, command: str, *, inspect_only: bool = False, **options: Any

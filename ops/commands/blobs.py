@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.connect import check_addresses
+from raftstorage.ops.connect import check_addresses, require_existing
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import ClusterTimeout, JsonOption, duration_option
@@ -60,7 +60,9 @@ def _parse_size(given: Any) -> int:
 
 
 @contextmanager
-def _open(location: str, addresses: str, command: str, wait_timeout: float) -> Iterator[tuple[Cluster, Store]]:
+def _open(
+    location: str, addresses: str, command: str, wait_timeout: float, *, dry_run: bool
+) -> Iterator[tuple[Cluster, Store]]:
     """Open the store and the default database, and turn the errors of both into CommandError."""
     from raftstorage.client.cluster.connect import open_cluster
     from raftstorage.ops.tier.errors import NodeCannotRead, TierError
@@ -73,6 +75,8 @@ def _open(location: str, addresses: str, command: str, wait_timeout: float) -> I
         store = open_blob_store(location)
     except StoreError as error:
         raise CommandError(str(error), 2) from error
+    if dry_run:
+        require_existing(nodes)
     try:
         with open_cluster(nodes, f"blobs {command}", wait_timeout, read_only=False) as cluster:
             yield cluster, store
@@ -126,7 +130,7 @@ def offload(
         addresses = f"{split_database(from_)[0]}/{name}"
         return open_cluster(addresses, "blobs offload", wait_timeout, read_only=False)
 
-    with _open(location, from_, "offload", wait_timeout) as (cluster, store):
+    with _open(location, from_, "offload", wait_timeout, dry_run=dry_run) as (cluster, store):
         if follow:
             for result in Offloader(cluster, open_database, store, settings).follow():
                 if result.blobs or result.problems or result.sweep is not None:
@@ -216,7 +220,7 @@ def verify(
     wait_timeout: ClusterTimeout = 30.0,
 ) -> None:
     """Check that every offloaded blob has its object in the blob store. Exits with status 1 if one does not."""
-    with _open(location, from_, "verify", wait_timeout) as (cluster, store):
+    with _open(location, from_, "verify", wait_timeout, dry_run=True) as (cluster, store):
         found = _verify(cluster, store, read)
     summary = (
         f"checked {format_count(found.blobs, 'blob')} ({format_size(found.bytes)}) by "
@@ -259,7 +263,7 @@ def repair(
 
     repaired: list[Defect] = []
     lost: list[Defect] = []
-    with _open(location, from_, "repair", wait_timeout) as (cluster, store):
+    with _open(location, from_, "repair", wait_timeout, dry_run=dry_run) as (cluster, store):
         ownership = Ownership(TierCluster(cluster), store)
         ownership.require_related()
         defects = _verify(cluster, store, read).defects
@@ -327,7 +331,7 @@ def adopt(
     from raftstorage.ops.tier.ownership import Ownership
     from raftstorage.ops.tier.sweep import count_unused
 
-    with _open(location, from_, "adopt", wait_timeout) as (cluster, store):
+    with _open(location, from_, "adopt", wait_timeout, dry_run=dry_run) as (cluster, store):
         tier = TierCluster(cluster)
         ownership = Ownership(tier, store)
         ownership.require_related()

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.connect import open_client
+from raftstorage.ops.connect import open_client, require_existing
 from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, DatabaseOption, JsonOption, time_option
 from raftstorage.ops.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
@@ -139,6 +139,8 @@ def undo(
     --resolve. Without --resolve, no application class is imported.
     """
     parsed_tids = [parse_tid(tid) for tid in tids]
+    if dry_run:
+        require_existing(addresses)
     with open_client(addresses, wait_timeout, "undo") as storage:
         from raftstorage.ops.inspection import undo as module
 

@@ -54,6 +54,8 @@ def migrate(
         )
     sys.path.insert(0, "")
     steps = _import_steps(module)
+    if dry_run and not status and _is_empty(addresses, wait_timeout):
+        addresses = "memory:"  # an equally empty database, in which creating the root changes nothing
     with open_objects(addresses, wait_timeout, read_only=status) as db:
         if status:
             states = step_states(db, steps)
@@ -77,6 +79,19 @@ def migrate(
         echo(f"nothing to do: all steps{up_to} have been applied")
     elif dry_run:
         echo("nothing was changed")
+
+
+def _is_empty(addresses: str, wait_timeout: float) -> bool:
+    """Return whether the database has no root yet. Raises EmbeddedError if a directory has no database."""
+    from raftstorage.client.zodb import POSException
+
+    if addresses == "memory:":
+        return True
+    try:
+        with open_objects(addresses, wait_timeout, read_only=True):
+            return False
+    except POSException.ReadOnlyError:
+        return True
 
 
 def _import_steps(module: str) -> Steps:
