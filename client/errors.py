@@ -7,13 +7,10 @@ ClientDisconnected` catches the errors of both layers.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstorage.proto import storage_pb2 as pb
 from transaction.interfaces import TransientError
-
-if TYPE_CHECKING:
-    from .routing.payload import Body
 
 
 class ClusterError(Exception):
@@ -83,9 +80,7 @@ class CommitOutcomeUnknown(ClusterError):
     #: The participants of a joint commit, which can only be resent together. See cluster/joint.py.
     _participants: Sequence[Any] = ()
 
-    def __init__(
-        self, message: str, transaction_id: bytes = b"", body: Body = b"", era: int | None = None
-    ) -> None:
+    def __init__(self, message: str, transaction_id: bytes = b"", body: Any = b"", era: int | None = None) -> None:
         super().__init__(message)
         self.era = era
         self.transaction_id = transaction_id

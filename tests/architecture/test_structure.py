@@ -30,10 +30,15 @@ EMBEDDED = (
     {"raftstorage.node.embedded", "raftstorage.node.embedded.node"},
 )
 #: The packages and top-level modules of a node. Each may import only those listed before it.
-LAYERS = (
+NODE_LAYERS = (
     "diagnostics", "versions", "raft", "engine", "wal", "snapshots", "datadir", "options", "process", "rpc",
     "replica", "monitoring", "peers", "transactions", "pack", "membership", "service", "assembly",
     "embedded", "node", "recover", "main", "__main__",
+)  # fmt: skip
+#: The same for the client. `__init__` exports the public API, which only the pytest plugin may import.
+CLIENT_LAYERS = (
+    "errors", "locks", "zodb", "routing", "cache", "cluster", "blobs", "storage", "config", "ssl", "memory",
+    "backup", "objects", "collections", "migrations", "__init__", "pytest_raftstorage",
 )  # fmt: skip
 #: The only package of a node that commands may import. It interprets status responses and imports only `proto`.
 DIAGNOSTICS = "raftstorage.node.diagnostics"
@@ -125,16 +130,16 @@ def test_client_imports_only_the_embedded_node_in_one_function() -> None:
     assert {where for where, _ in node_imports(ROOT / path)} == {function}
 
 
-def test_node_packages_respect_layers() -> None:
+@pytest.mark.parametrize(("part", "layers"), [("node", (*NODE_LAYERS, "__init__")), ("client", CLIENT_LAYERS)])
+def test_packages_respect_layers(part: str, layers: tuple[str, ...]) -> None:
     wrong = set()
-    for path in source_files("node"):
-        layer = path.relative_to(ROOT / "node").parts[0].removesuffix(".py")
-        if layer == "__init__":
-            continue
+    for path in source_files(part):
+        rank = layers.index(path.relative_to(ROOT / part).parts[0].removesuffix(".py"))
         for name in imports_of(path):
-            other = name.split(".")[2] if name.startswith("raftstorage.node.") else layer
-            if LAYERS.index(other) > LAYERS.index(layer):
-                wrong.add((str(path.relative_to(ROOT)), name))
+            if name.startswith(f"raftstorage.{part}."):
+                other = name.split(".")[2]
+                if layers.index(other if other in layers else "__init__") > rank:
+                    wrong.add((str(path.relative_to(ROOT)), name))
     assert wrong == set()
 
 
@@ -203,7 +208,7 @@ def test_default_install_has_only_client_dependencies() -> None:
 
 #: Modules that only a node may need.
 NODE_ONLY_MODULES = (
-    *(f"raftstorage.node.{layer}" for layer in LAYERS[1:]),
+    *(f"raftstorage.node.{layer}" for layer in NODE_LAYERS[1:]),
     "rocksdict",
     "grpc_health",
     "grpc_reflection",
