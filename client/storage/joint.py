@@ -49,7 +49,7 @@ class VoteGroups(dict[GroupKey, list[Vote]]):
         ConflictError if a switchover has come between the votes.
         """
         extension = getattr(transaction, "__dict__", {}).get("extension")  # `.extension` might unpickle
-        if type(extension) is not dict:
+        if extension is None:
             return None
         key = id(extension), threading.get_ident()
         group = self.setdefault(key, [])

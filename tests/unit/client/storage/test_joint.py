@@ -9,6 +9,7 @@ import pickle
 import subprocess
 import sys
 import time
+from collections import OrderedDict, UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, nullcontext
@@ -114,6 +115,17 @@ def test_zodb_commits_in_one_log_entry_with_one_tid(hosting: Hosting, names: lis
     assert [read(hosting.database(name))["value"] for name in names] == [1, 1]
     tids = databases[1].storage.last_transactions()
     assert [tids[name] for name in ("1", *names)] == [tid] * 3
+
+
+@pytest.mark.parametrize("mapping", [OrderedDict, UserDict])
+def test_any_mapping_as_extension_commits_with_one_tid(hosting: Hosting, names: list[str], mapping: type) -> None:
+    databases = [hosting.database(name) for name in names]
+    manager = transaction.TransactionManager()
+    for db in databases:
+        db.open(manager).root()["value"] = 1
+    manager.get().extension = mapping(request="42")
+    manager.commit()
+    assert databases[0].lastTransaction() == databases[1].lastTransaction()
 
 
 def test_large_transactions_and_blobs_commit_together(hosting: Hosting, names: list[str], tmp_path: Path) -> None:
