@@ -514,7 +514,8 @@ class Archive:
         if at is None:
             return last
         requested, is_tid = parse_point(at)
-        known = last if is_tid else timestamp_tid(self.manifest.complete_until + FUTURE_TOLERANCE_SECONDS)
+        tolerance = 0.0 if is_tid else FUTURE_TOLERANCE_SECONDS
+        known = max(last, timestamp_tid(self.manifest.complete_until + tolerance))
         if requested > known:
             latest = _format_time(timestamp_tid(self.manifest.complete_until))
             raise NoSuchMoment(
@@ -522,6 +523,12 @@ class Archive:
                 f"{_format_time(requested)}{f' ({requested.hex()})' if is_tid else ''}: back the database up "
                 "again, or omit the time to get the latest "
                 f"state{'' if is_tid else f'. {_TIME_ZONE_HINT}'}"
+            )
+        if is_tid and requested > last:  # such as the tid of a transaction in another database
+            log.warning(
+                "the backup has no transaction %s: using its last transaction before that time, of %s",
+                requested.hex(),
+                format_tid_time(last),
             )
         if not is_tid and requested > timestamp_tid(self.manifest.complete_until):
             log.warning(

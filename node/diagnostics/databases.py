@@ -49,11 +49,18 @@ def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]
     return [_summarize(each, clients[each.id], source.clock) for each in source.databases]
 
 
+def has_state(copy: pb.Copy, last_tid: bytes) -> bool:
+    """Return whether a subscriber has saved anything. A copy of an empty database needs no transaction."""
+    return any(copy.tid) or not any(last_tid)
+
+
 def _summarize(database: pb.DatabaseStatus, clients: int, now: float) -> DatabaseSummary:
     backups = [
         copy.complete
         for copy in database.copies
-        if any(copy.tid) and not copy.missing and not copy.name.startswith(SITE_SUBSCRIBER_PREFIX)
+        if has_state(copy, database.last_tid)
+        and not copy.missing
+        and not copy.name.startswith(SITE_SUBSCRIBER_PREFIX)
     ]
     return DatabaseSummary(
         database,

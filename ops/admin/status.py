@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 from google.protobuf.message import Message
-from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, summarize_databases
+from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, has_state, summarize_databases
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.overview import (
     DATABASE_COLUMNS,
@@ -403,7 +403,8 @@ def print_findings(statuses: Sequence[NodeStatus], console: Console) -> None:
         if reply.HasField("followed"):
             console.print(_format_site(reply.followed, reply.clock), markup=False, highlight=False, soft_wrap=True)
         for copy in reply.copies:
-            console.print(_format_subscriber(copy, reply.clock), markup=False, highlight=False, soft_wrap=True)
+            text = _format_subscriber(copy, reply.last_tid, reply.clock)
+            console.print(text, markup=False, highlight=False, soft_wrap=True)
         if reply.HasField("tier"):
             console.print(_format_tier(reply), markup=False, highlight=False, soft_wrap=True)
     for text in _describe_default_clients(statuses):
@@ -451,11 +452,11 @@ def _format_site(followed: Followed, now: float) -> str:
     return f"{text}; at most {format_duration(max(0.0, now - followed.complete))}{lacks} behind"
 
 
-def _format_subscriber(copy: Copy, now: float) -> str:
+def _format_subscriber(copy: Copy, last_tid: bytes, now: float) -> str:
     """Describe a subscriber (a backup or secondary site) in one line."""
     parts = [
         f"subscriber {copy.name}: {format_duration(now - copy.complete)} old"
-        if any(copy.tid)
+        if has_state(copy, last_tid)
         else f"subscriber {copy.name}: initial copy started"
     ]
     if copy.missing:

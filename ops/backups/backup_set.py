@@ -248,7 +248,7 @@ class BackupSet:
         firsts = [each.first for cut in cuts for each in cut.databases if each.last != Z64]
         begin = min(firsts, default=Z64)
         for cut in reversed(cuts):
-            end = min(cut.end, cut.split_after) if cut is cuts[0] else cut.consistent_until
+            end = min(cut.plausible_end, cut.split_after) if cut is cuts[0] else cut.consistent_until
             accepted = []
             for entry in self._available_entries(cut, cuts[0]):
                 if entry.id not in stored:

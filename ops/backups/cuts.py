@@ -21,6 +21,7 @@ from typing import NamedTuple
 from raftstorage.client.backup.manifest import (
     CLEANUP_INTERVAL_SECONDS,
     FORMAT,
+    FUTURE_TOLERANCE_SECONDS,
     MAX_MANIFEST_NUMBER,
     MIN_RETAINED_MANIFESTS,
     CorruptManifest,
@@ -78,6 +79,12 @@ class Cut:
     def end(self) -> bytes:
         """The latest time, as a tid, that the cut covers. A tid can be ahead of the leader's clock."""
         return max(self.last, timestamp_tid(self.time))
+
+    @property
+    def plausible_end(self) -> bytes:
+        """Like `end`, without tids that are far ahead of the leader's clock. A writer can choose such a tid."""
+        limit = timestamp_tid(self.time + FUTURE_TOLERANCE_SECONDS)
+        return max([timestamp_tid(self.time), *(each.last for each in self.databases if each.last <= limit)])
 
     @property
     def last(self) -> bytes:

@@ -17,6 +17,8 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
+from raftstorage.client.zodb import POSException
+from raftstorage.ops.ancestry import is_backup_of
 from raftstorage.ops.backups.backup_set import DATABASE_ID, DATABASES, BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.ops.backups.cuts import Cut, CutEntry
@@ -33,7 +35,7 @@ from raftstorage.ops.backups.job import (
     start_backup_job,
 )
 from raftstorage.ops.backups.prune import Retention
-from raftstorage.ops.backups.source_site import SourceFenced, database_names, require_same_database
+from raftstorage.ops.backups.source_site import SourceFenced, require_same_database
 from raftstorage.ops.backups.writer import Progress, claim_location
 from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.databases import is_default_name, join_database
@@ -45,7 +47,7 @@ log = logging.getLogger(__name__)
 #: Number of databases that are backed up concurrently.
 MAX_CONCURRENT_DATABASES = 4
 
-_EXPECTED_ERRORS = (BackupError, ClusterError, TransientError, OSError)
+_EXPECTED_ERRORS = (BackupError, ClusterError, POSException.POSError, TransientError, OSError)
 _SUBSCRIBER_DIRECTORY = re.compile(rf"/{DATABASES}/({DATABASE_ID.pattern}) ")
 
 
@@ -228,11 +230,9 @@ class BackupSetJob(ExitStack):
         if free:
             with open_cluster(self._location(status), "backup", self._wait_timeout) as cluster:
                 _require_id(cluster, status)
-                names = database_names(cluster)
-            for directory in sorted(free):
-                manifest = self._backups.archive(directory).manifest
-                if names & {manifest.history, manifest.origin}:
-                    return directory
+                for directory in sorted(free):
+                    if is_backup_of(self._backups.archive(directory), cluster):
+                        return directory
         return status.id
 
     def _back_up(self, status: DatabaseStatus) -> None:

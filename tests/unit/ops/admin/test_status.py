@@ -548,6 +548,10 @@ def test_subscribers_are_shown_with_their_problems(capsys: pytest.CaptureFixture
     assert leader.reply is not None
     leader.reply.clock = now
     leader.reply.copies.extend([good, new])
+    leader.reply.last_tid = bytes(8)
+    print_findings([leader], Console(width=200))
+    assert "subscriber new: 0 s old" in capsys.readouterr().out, "the copy of an empty database is complete"
+    leader.reply.last_tid = good.tid
     assert diagnose([leader]) == []
     leader.reply.copies.append(bad)
     old, problem, incomplete = diagnose([leader])
