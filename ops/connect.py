@@ -5,7 +5,7 @@ addresses.
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftstorage.ops.errors import require_zodb
 from raftstorage.ops.terminal import echo
+from raftstorage.proto.databases import join_database, split_database
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location, is_backup
 from raftstorage.proto.transport.tls import client_access
 
@@ -39,6 +40,13 @@ def require_existing(addresses: str) -> None:
     if addresses.startswith("embedded:"):
         with open_cluster(addresses, "dry run", CONNECT_TIMEOUT_SECONDS, read_only=True):
             pass
+
+
+def locate_siblings(addresses: str, names: Sequence[str] | None) -> list[str]:
+    """Return the addresses of the databases `names` in the same cluster. Raises ValueError for embedded:DIR."""
+    if names and addresses.startswith("embedded:"):
+        raise ValueError("--with needs a cluster, because embedded: opens only the default database")
+    return [join_database(split_database(addresses)[0], name) for name in names or ()]
 
 
 @contextmanager

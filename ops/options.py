@@ -74,6 +74,12 @@ def report_file_option(help_text: str, *suffixes: str) -> Any:
 #: The database of a command that works with an application's objects.
 ApplicationDatabaseOption = Annotated[str, database_uri_option(changes=True)]
 AllOption = Annotated[bool, typer.Option("--all", help="Process every database of the cluster, one at a time.")]
+WithOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--with", metavar="NAME", help="Also change this database of the cluster, in the same commit. Repeatable."
+    ),
+]
 BackupLocation = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://...")
 ]

@@ -482,7 +482,12 @@ class Database:
         self.undo_with_metadata(TransactionMetaData("", note), tids)
 
     def undo_with_metadata(
-        self, data: Any, tids: Iterable[bytes], *, dry_run: bool = False
+        self,
+        data: Any,
+        tids: Iterable[bytes],
+        *,
+        dry_run: bool = False,
+        on_voted: Callable[[], object] = lambda: None,
     ) -> tuple[bytes | None, dict[bytes, bytes]]:
         """Undo transactions like `undo`, with explicit transaction metadata.
 
@@ -490,6 +495,8 @@ class Database:
             data: The `TransactionMetaData` of the new transaction.
             tids: The tids of the transactions to undo.
             dry_run: Check that the undo is possible, but do not commit it.
+            on_voted: Called between the vote and the commit. If it undoes transactions in another database of the
+                cluster with the same `data`, both undos commit atomically.
 
         Returns:
             The new tid (None for a dry run), and a mapping from each undone oid to the last of `tids` that changed
@@ -501,7 +508,7 @@ class Database:
         self._require_open()
         snapshot = self._snapshots.new_snapshot()
         try:
-            return undo(self, snapshot, data, tids, dry_run=dry_run)
+            return undo(self, snapshot, data, tids, dry_run=dry_run, on_voted=on_voted)
         finally:
             snapshot.release()
 

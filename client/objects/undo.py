@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 import transaction
 from raftstorage.client.storage.blob_staging import may_have_blob
+from raftstorage.client.storage.in_place import RESTORE_MARK, includes_restore
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_count
 
@@ -51,19 +52,30 @@ class MultipleUndoErrors(UndoError, POSException.MultipleUndoErrors):
 
 
 def undo(
-    database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Iterable[bytes], *, dry_run: bool
+    database: DatabaseContext,
+    snapshot: Snapshot,
+    data: Any,
+    tids: Iterable[bytes],
+    *,
+    dry_run: bool,
+    on_voted: Callable[[], object],
 ) -> tuple[bytes | None, dict[bytes, bytes]]:
     """Implement `Database.undo_with_metadata`."""
     storage = snapshot.storage
     changed: dict[bytes, bytes] = {}
     root_tids = []
-    is_ours = hasattr(storage, "discard_pending")  # other storages undo index records like any other record
+    recomputes = hasattr(storage, "discard_pending")  # other storages undo index records like any other record
+    tids = list(tids)
+    if recomputes and hasattr(storage, "cluster") and includes_restore(storage.cluster, tids):
+        recomputes, data.extension[RESTORE_MARK] = False, True
     tid = None
     storage.tpc_begin(data)
     try:
         for tid in tids:
             done = (
-                storage.undo(undo_id(tid), data, is_index_record) if is_ours else storage.undo(undo_id(tid), data)
+                storage.undo(undo_id(tid), data, is_index_record)
+                if recomputes
+                else storage.undo(undo_id(tid), data)
             )
             oids = done[1] if done else ()
             changed |= dict.fromkeys(oids, tid)
@@ -73,7 +85,8 @@ def undo(
         if root_tids and not _exists(storage, Z64, min(root_tids)):
             raise POSException.UndoError("Can't undo the creation of the root object", Z64)
         tid = None
-        others = vote_undo(database, snapshot, data, list(changed)) if is_ours else storage.tpc_vote(data) or ()
+        others = vote_undo(database, snapshot, data, list(changed)) if recomputes else storage.tpc_vote(data) or ()
+        on_voted()
         if dry_run:
             storage.tpc_abort(data)
             return None, changed

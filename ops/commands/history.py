@@ -6,12 +6,20 @@ import itertools
 import json
 import logging
 import sys
+from contextlib import ExitStack
 from typing import Annotated
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.connect import open_client, require_existing
-from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, DatabaseOption, JsonOption, time_option
+from raftstorage.ops.connect import locate_siblings, open_client, require_existing
+from raftstorage.ops.options import (
+    ChangedDatabaseOption,
+    ClusterTimeout,
+    DatabaseOption,
+    JsonOption,
+    WithOption,
+    time_option,
+)
 from raftstorage.ops.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
     TIME_FORMAT_HELP,
@@ -131,26 +139,43 @@ def undo(
     as_json: JsonOption = False,
     addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
     wait_timeout: ClusterTimeout = 10.0,
+    with_: WithOption = None,
 ) -> None:
     """Undo transactions atomically, in one new transaction. If that fails, print why and exit with status 1.
 
     A change to an object that was modified again later can be undone only if the object's class resolves the
     conflict. BTrees and collection indexes do. For an application class, install the application here and pass
     --resolve. Without --resolve, no application class is imported.
+
+    If a transaction changed several databases, name the others with --with. The command warns if one is missing.
     """
     parsed_tids = [parse_tid(tid) for tid in tids]
     if dry_run:
         require_existing(addresses)
-    with open_client(addresses, wait_timeout, "undo") as storage:
+    with ExitStack() as stack:
+        locations = [addresses, *locate_siblings(addresses, with_)]
+        storage, *others = (stack.enter_context(open_client(each, wait_timeout, "undo")) for each in locations)
         from raftstorage.ops.inspection import undo as module
+        from raftstorage.ops.inspection.joint import describe_split_commits
 
+        advice = "undo that part too: " + ("add --with {name}" if dry_run else "run this command on {name}")
+        warnings = describe_split_commits([each.cluster for each in (storage, *others)], parsed_tids, advice)
         # This logger prints a traceback when a class fails to resolve a conflict. The conflict is reported anyway.
         logging.getLogger("raftstorage.client.objects.conflict_resolution").setLevel(logging.CRITICAL)
         max_changes = None if as_json else module.MAX_LISTED_OBJECTS
         undone = module.undo(
-            storage, parsed_tids, user=user, note=note, dry_run=dry_run, resolve=resolve, max_changes=max_changes
+            storage,
+            parsed_tids,
+            user=user,
+            note=note,
+            dry_run=dry_run,
+            resolve=resolve,
+            max_changes=max_changes,
+            others=others,
         )
+    for warning in warnings:
+        echo(f"warning: {warning}", err=True)
     if as_json:
-        print_json(module.as_json(undone))
+        print_json(module.as_json(undone) | {"warnings": warnings})
     else:
         echo("\n".join(module.format_lines(undone)))

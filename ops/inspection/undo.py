@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +12,7 @@ from raftstorage.client.objects.database import Database
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.undo import UndoError
 from raftstorage.ops.errors import CommandError
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError
@@ -44,11 +45,15 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class UndoResult:
-    """The result of an undo. `tid` is the new transaction. A dry run has no tid, and fills `changes` instead."""
+    """The result of an undo. `tid` is the new transaction. A dry run has no tid, and fills `changes` instead.
+
+    `others` has the results in the other databases of a joint undo, by name.
+    """
 
     tid: bytes | None
     oids: list[bytes]
     changes: list[Change] = field(default_factory=list)
+    others: Mapping[str, UndoResult] = field(default_factory=dict)
 
 
 def undo(
@@ -60,20 +65,58 @@ def undo(
     dry_run: bool,
     resolve: bool = False,
     max_changes: int | None = None,
+    others: Sequence[ClientStorage] = (),
 ) -> UndoResult:
     """Undo transactions, newest first. Raises CommandError, and changes nothing, if that is not possible.
 
     With `resolve`, the classes of objects that were modified later are imported to resolve the conflicts, which
     runs code named in the database. Without it, no such code runs. A dry run describes at most `max_changes`
-    changes.
+    changes. The parts of the transactions in the `others` databases are undone in the same commit.
     """
     newest_first = sorted(set(tids), reverse=True)
-    for tid in newest_first:
-        if next(iter(storage.iterator(tid, tid)), None) is None:
-            raise CommandError(f"there is no transaction {tid.hex()}")
+    storages = [storage, *others]
+    if len({each.cluster.cluster_id for each in storages}) < len(storages):
+        raise CommandError("a database is given twice: remove it from --with", 2)
+    parts = [[tid for tid in newest_first if _has_transaction(each, tid)] for each in storages]
+    if missing := set(tids).difference(*parts):
+        raise CommandError(f"there is no transaction {max(missing).hex()}")
     # Keep the bytes as they were typed, even if they are not valid UTF-8.
     author, description = (each.encode(errors="surrogateescape") for each in (user, note))
     meta = TransactionMetaData(author, description or "undo " + " ".join(tid.hex() for tid in newest_first))
+    outcomes: dict[int, tuple[bytes | None, dict[bytes, bytes]]] = {}
+    remaining = [number for number, part in enumerate(parts) if part]
+    remaining.sort(key=lambda number: storages[number].sortKey(), reverse=True)  # vote in the applications' order
+
+    def undo_next() -> None:
+        """Undo in the next database. The calls nest, so that all databases have voted before the first commits."""
+        if remaining:
+            number = remaining.pop()
+            outcomes[number] = _undo_part(storages[number], meta, parts[number], dry_run, resolve, undo_next)
+
+    undo_next()
+    made = next((tid for tid, _ in outcomes.values()), None)
+    results = []
+    # Describe the changes only now that no commit is in progress, so that these reads block no other transaction.
+    for number, each in enumerate(storages):
+        undone = outcomes[number][1] if number in outcomes else {}
+        changes = _describe_changes(each, dict(islice(undone.items(), max_changes))) if dry_run else []
+        results.append(UndoResult(made, list(undone), changes))
+    names = (each.cluster.database or DEFAULT_DATABASE for each in others)
+    return replace(results[0], others=dict(zip(names, results[1:], strict=True)))
+
+
+def _has_transaction(storage: ClientStorage, tid: bytes) -> bool:
+    return next(iter(storage.iterator(tid, tid)), None) is not None
+
+
+def _undo_part(
+    storage: ClientStorage,
+    meta: TransactionMetaData,
+    tids: Sequence[bytes],
+    dry_run: bool,
+    resolve: bool,
+    on_voted: Callable[[], object],
+) -> tuple[bytes | None, dict[bytes, bytes]]:
     db = Database(
         storage,
         classes=ClassResolver(allowed=None if resolve else COLLECTION_MODULES),
@@ -85,7 +128,7 @@ def undo(
         makes_root=False,
     )
     try:
-        made, undone = db.undo_with_metadata(meta, newest_first, dry_run=dry_run)
+        return db.undo_with_metadata(meta, tids, dry_run=dry_run, on_voted=on_voted)
     except ConflictError as error:
         raise CommandError(f"nothing was undone because of a concurrent commit; try again: {error}") from None
     except UndoError as error:
@@ -95,12 +138,6 @@ def undo(
         raise CommandError(
             f"nothing was undone, because {which} cannot be undone: {printable(str(error))}{more}"
         ) from None
-    # Describe the changes only now that no commit is in progress, so that these reads block no other transaction.
-    return UndoResult(
-        made,
-        list(undone),
-        _describe_changes(storage, dict(islice(undone.items(), max_changes))) if dry_run else [],
-    )
 
 
 def _describe_changes(storage: ClientStorage, undone: Mapping[bytes, bytes]) -> list[Change]:
@@ -128,11 +165,18 @@ def as_json(undone: UndoResult) -> dict[str, Any]:
     return {
         "tid": undone.tid.hex() if undone.tid is not None else None,
         "objects": [{"oid": oid.hex(), **effects.get(oid, {})} for oid in undone.oids],
-    }
+    } | ({"with": {name: as_json(each) for name, each in undone.others.items()}} if undone.others else {})
 
 
 def format_lines(undone: UndoResult) -> Iterator[str]:
     """Format the result of an undo as lines of text."""
+    yield from _format_part(undone)
+    for name, other in undone.others.items():
+        first, *rest = _format_part(other)
+        yield from (f"database {name}: {first}", *rest)
+
+
+def _format_part(undone: UndoResult) -> Iterator[str]:
     if undone.tid is not None:
         yield f"undone by {undone.tid.hex()}: {format_count(len(undone.oids), 'object')} changed"
         return
