@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
@@ -38,6 +39,24 @@ def select_one(location: str, name: str, at: str) -> RestorePoint:
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
     archive = open_archive(location)
     return RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None))
+
+
+def find_backup(location: str, target: Cluster) -> Archive:
+    """Return the backup at `location`, or in a backup set the one of `target`. The caller must check its ancestry.
+
+    A database that was restored from the set has a new timeline id, and is found by its name.
+    """
+    store = open_store(location)
+    if not is_backup_set(store):
+        return open_archive(location)
+    backups = BackupSet(store)
+    try:
+        return backups.find_database(target) or backups.find(target.database or DEFAULT_DATABASE)
+    except ValueError as error:
+        raise BackupError(
+            f"cannot choose the backup of {target.location}: {error}. Give the location of one database's backup, "
+            "as `raftstorage backup list` prints it"
+        ) from None
 
 
 def select_all(location: str, at: str) -> list[RestorePoint]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -20,6 +19,7 @@ from raftstorage.ops.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     TIME_FORMAT_HELP,
+    Z64,
     check_point_in_time,
     format_tid_time,
     is_tid,
@@ -29,12 +29,9 @@ from raftstorage.proto.tids import (
 from raftstorage.proto.util.text import format_count
 
 if TYPE_CHECKING:
-    from raftstorage.client import BackupStorage, Connection, Database
+    from raftstorage.client import Connection, Database
     from raftstorage.client.objects.revert_plan import RevertPlan, SharedPolicy
     from raftstorage.ops.inspection.revert_target import RevertTarget
-
-#: The number of a backup's records that are looked up in the database, to find out if they share a history.
-MAX_COMPARED_RECORDS = 1000
 
 
 class Shared(StrEnum):
@@ -57,7 +54,11 @@ def revert(
         str, typer.Option(help="Read the earlier state from this backup, for history that a pack has removed.")
     ] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="Use the backup even if it appears to belong to another database.")
+        bool,
+        typer.Option(
+            "--force",
+            help="Use the backup without proof that it is of this database. A wrong backup overwrites data.",
+        ),
     ] = False,
     note: Annotated[str, typer.Option(help="Description to record in the new transaction.")] = "",
     addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
@@ -78,7 +79,9 @@ def revert(
 
     The folder's ancestors and everything outside it stay as they are; a deleted folder is inserted into its parent
     again. Objects keep their ids. The revert is one transaction, which can be undone. Run it where the classes on
-    the path can be imported. For Zope and Plone use `undo`. Exit status: 0 done, 1 refused, 2 invalid arguments.
+    the path can be imported. It imports the modules that records name, and runs them with your credentials, so use
+    it only if you trust all writers. For Zope and Plone use `undo` or `restore --in-place`. Exit status: 0 done,
+    1 refused, 2 invalid arguments.
     """
     from raftstorage.client.objects.revert import apply_plan
     from raftstorage.client.objects.revert_plan import RevertRefused, describe_shared, plan_revert
@@ -88,7 +91,7 @@ def revert(
     policy: SharedPolicy = "skip" if shared is Shared.SKIP else "include"
     with (
         _open_database(addresses, wait_timeout, read_only=dry_run) as db,
-        _open_snapshot(db, at, backup, force) as (past, reached),
+        _open_snapshot(db, at, backup, force) as (past, reached, check_identity),
     ):
 
         def run(connection: Connection) -> tuple[dict[str, Any], str]:
@@ -98,10 +101,12 @@ def revert(
                 plan = plan_revert(
                     connection, past, target.oid, policy, target.ancestors, list_shared=True, on_object=advance
                 )
+            check_identity(plan.subtree | plan.boundary)
             target.check_attachable(plan)
             is_refused = bool(plan.shared) and shared is None
             report = {"path": path, "at": reached, "dry_run": dry_run, "refused": is_refused}
             report |= _describe_plan(connection, past, plan, target)
+            report["warnings"] = _find_warnings(connection, plan)
             listing = describe_shared(connection, plan)
             if not dry_run and not is_refused:
                 with ProgressBars().track_items("reverting", "objects", len(plan.changed)) as advance:
@@ -120,6 +125,8 @@ def revert(
                 "--backup LOCATION"
             )
             raise CommandError(f"{path}: {error} is missing{'' if backup else f': {advice}'}") from None
+    for warning in report["warnings"]:
+        echo(f"warning: {warning}", err=True)
     if as_json:
         print_json(report)
     elif dry_run or not report["refused"]:
@@ -190,45 +197,34 @@ def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> I
 
 
 @contextmanager
-def _open_snapshot(db: Database, at: str, backup: str, force: bool) -> Iterator[tuple[Connection, str]]:
-    """Yield a historical connection and its time. For a backup, the time is that of a transaction up to `at`."""
-    from raftstorage.client import BackupStorage
+def _open_snapshot(
+    db: Database, at: str, backup: str, force: bool
+) -> Iterator[tuple[Connection, str, Callable[[Iterable[bytes]], None]]]:
+    """Yield a historical connection, its time, and a check of the oids that a revert takes from it.
+
+    For a backup, the time is that of a transaction up to `at`.
+    """
     from raftstorage.client import open as open_database
 
     if not backup:
         with db.at(_resolve_time(db, at)) as past:
-            yield past, format_tid_time(parse_point_in_time(at))
+            yield past, format_tid_time(parse_point_in_time(at)), lambda oids: None
         return
-    source = BackupStorage(backup, at=at)
-    with open_database(source) as old, old.connect() as past:
-        if not (force or _is_backup_of(source, db.storage)):
-            raise CommandError(
-                f"cannot revert from {backup}: it appears to be a backup of another database, whose object ids "
-                "belong to other objects. Nothing was changed. Check --backup and --database. If this database "
-                "was restored from that backup, use --force"
-            )
-        yield past, format_tid_time(old.storage.lastTransaction())
+    from raftstorage.ops.inspection.revert_source import RevertSource
+
+    source = RevertSource(backup, at, db.storage, force=force)
+    with open_database(source.backup) as old, old.connect() as past:
+        yield past, format_tid_time(old.storage.lastTransaction()), source.check_identity
 
 
-def _is_backup_of(backup: BackupStorage, storage: Any) -> bool:
-    """Return whether `backup` has an earlier state of the database in `storage`.
+def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
+    """Warn if the latest change of a reverted object was part of a joint commit."""
+    from raftstorage.client.objects.mvcc import current_serial
+    from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
 
-    A restored or imported database has a new timeline id, but still has the backup's last transaction. If a pack
-    may have removed that transaction, any revision that both have in common counts.
-    """
-    from raftstorage.client.zodb import POSException
-    from raftstorage.ops.backups.source_site import database_names
-
-    if backup.timeline_ids & database_names(storage.cluster):
-        return True
-    last = backup.lastTransaction()
-    transactions = backup.iterator(last if last > storage.cluster.limits.packed else None)
-    records = (record for transaction in transactions for record in transaction if record.data)
-    for record in islice(records, MAX_COMPARED_RECORDS):
-        with suppress(POSException.POSKeyError, POSException.ReadConflictError):
-            if storage.loadSerial(record.oid, record.tid) == record.data:
-                return True
-    return False
+    tids = {current_serial(connection, oid) for oid in plan.changed[:MAX_LATEST_TIDS]} - {Z64}
+    advice = "the two may no longer match. `raftstorage undo --with {name}` reverses a transaction in both"
+    return describe_split_commits([connection.db().storage.cluster], tids, advice)
 
 
 def _resolve_time(db: Database, at: str) -> bytes:
