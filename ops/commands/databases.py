@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from typing import Annotated, Any
 
 import typer
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.cluster.gc_marker import is_or_was_marked
+from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.diagnostics.status import leader_of
@@ -22,9 +26,11 @@ from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import JsonOption, LeaderTimeout, NodeTimeout
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result, prompt
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name, split_database
+from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name, join_database, split_database
 from raftstorage.proto.util.text import format_count, parse_size
 from rich.console import Console
+
+DISCONNECT_POLL_SECONDS = 0.05
 
 database_app = typer.Typer(help="Create, list, rename and drop the databases of a cluster.", no_args_is_help=True)
 
@@ -187,6 +193,8 @@ def drop(
     database = _find_database(split_database(addresses)[0], name)
     status = database.status
     description = f"{name}, with about {format_count(status.objects, 'object')} in {format_size(status.bytes)}"
+    if status.offloaded_bytes:
+        description += f" and {format_size(status.offloaded_bytes)} of offloaded blobs"
     if users := _describe_users(database):
         if not force:
             raise CommandError(
@@ -196,10 +204,13 @@ def drop(
         description += f", {users}"
     # The id guarantees that the database which was described is the database that is dropped.
     reply = catalog.drop(name, id=status.id, force=force, dry_run=True)
+    warnings = _find_reference_warnings(split_database(addresses)[0], database, timeout)
     if not dry_run:
-        if not yes and prompt(f"This permanently deletes {description}. Type its name to confirm: ") != name:
+        question = f"This permanently deletes {description}. Type its name to confirm: "
+        if not yes and prompt("".join(f"warning: {each}\n" for each in warnings) + question) != name:
             raise CommandError("the name does not match: nothing was dropped")
         reply = catalog.drop(name, id=status.id, force=force)
+    reply.warnings.extend(warnings)
     text = f"{'would drop' if dry_run else 'dropped'} {description}"
     _print_change(reply, text, {"dropped": database_as_json(database), "dry_run": dry_run}, as_json)
 
@@ -213,6 +224,25 @@ def _find_database(addresses: str, name: str) -> DatabaseSummary:
     if found is None:
         raise CommandError(f"cannot drop {name!r}: no such database was found. See `raftstorage database list`")
     return found
+
+
+def _find_reference_warnings(addresses: str, database: DatabaseSummary, timeout: float) -> list[str]:
+    """Return a warning if the database has the keep-garbage mark."""
+    name = database.status.name
+    try:
+        with open_cluster(join_database(addresses, name), "drop", timeout) as cluster:
+            reason = "it has the keep-garbage mark" if is_or_was_marked(cluster) else ""
+    except ClusterError as error:  # an unreadable database can still be dropped
+        reason = f"its keep-garbage mark cannot be read: {error}"
+    # Until the nodes notice that this connection is closed, it counts as a client, which prevents the drop.
+    deadline = time.monotonic() + timeout
+    while not database.clients and _find_database(addresses, name).clients and time.monotonic() < deadline:
+        time.sleep(DISCONNECT_POLL_SECONDS)
+    warning = (
+        f"other databases may refer to objects in {name} ({reason}). Those references break when it is dropped. "
+        f"An object that was moved to another database, as between Zope mount points, is still stored in {name}"
+    )
+    return [warning] if reason else []
 
 
 def _describe_users(database: DatabaseSummary) -> str:
