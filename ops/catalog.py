@@ -93,6 +93,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "backup list ./backup",
     ),
     "restore": (
+        "restore s3://bucket/all --at '2 hours ago' --to db1:7441/shop --in-place --dry-run",
         "restore ./backup --dir ./restored",
         "restore ./backup --dir ./restored --at '2 hours ago'",
         "restore s3://bucket/all --all --to db1:7441",

@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.admin.databases import require_whole_cluster
-from raftstorage.ops.connect import check_addresses
+from raftstorage.ops.connect import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, time_option
+from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
 from raftstorage.ops.terminal import cli_command, print_result
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
@@ -26,7 +26,12 @@ def restore(
     at: Annotated[str, time_option(f"Point in time to restore: {TIME_FORMAT_HELP}. Default: the latest.")] = "",
     as_json: JsonOption = False,
     to: Annotated[
-        str, database_option("--to", role="Instead of --dir, the empty database to restore into", target=True)
+        str,
+        database_option(
+            "--to",
+            role="The database to restore into, which must be empty unless --in-place is given",
+            target=True,
+        ),
     ] = "",
     storage: Annotated[
         str, typer.Option(metavar="NAME", help="Restore the database with this name or id from a backup --all.")
@@ -35,13 +40,24 @@ def restore(
         bool, typer.Option("--all", help="Restore every database, to one point in time, under its own name.")
     ] = False,
     wait_timeout: ClusterTimeout = 30.0,
+    in_place: Annotated[
+        bool, typer.Option("--in-place", help="Return the live database --to to that time, in a new transaction.")
+    ] = False,
+    with_: WithOption = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="With --in-place, only show what would change.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="With --in-place, do not ask for confirmation.")] = False,
 ) -> None:
     """Restore a database from a backup, optionally to a point in time.
 
-    The result is a new, independent database. Run it with `raftstorage serve --dir`; nodes with empty directories
-    can then join it. An interrupted restore with --to resumes when you run it again. To read a backup without
-    restoring it, open "backup:LOCATION?at=TIME".
+    With --in-place, applications keep running, and the restore can be undone. This requires the operator role.
+
+    Otherwise the result is a new, independent database. Run it with `raftstorage serve --dir`; nodes with empty
+    directories can then join it. An interrupted restore with --to resumes when you run it again. To read a backup
+    without restoring it, open "backup:LOCATION?at=TIME".
     """
+    from raftstorage.ops.backups.in_place_command import run_in_place
     from raftstorage.ops.backups.restore import is_empty_directory
     from raftstorage.ops.backups.restore_targets import (
         restore_to_cluster,
@@ -55,6 +71,12 @@ def restore(
         raise CommandError("give either --dir, for a new data directory, or --to, for a running cluster", 2)
     if all_ and storage:
         raise CommandError("--all cannot be combined with --storage: remove one of them", 2)
+    if (with_ or dry_run) and not in_place:
+        raise CommandError("--with and --dry-run require --in-place", 2)
+    if in_place and (all_ or not to):
+        raise CommandError("--in-place cannot be combined with --dir or --all: use --to, and --with for others", 2)
+    if with_ and storage:
+        raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
     if at:
         parse_point_in_time(at)  # validate the time before contacting a bucket
     if directory is None:
@@ -63,6 +85,20 @@ def restore(
             require_whole_cluster(to)
     elif not is_empty_directory(directory):
         raise CommandError(f"{directory} is not empty: restore into a new directory", 2)
+    if in_place:
+        require_existing(to)
+        databases = [to, *locate_siblings(to, with_)]
+        run_in_place(
+            place,
+            databases,
+            at=at,
+            storage=storage,
+            dry_run=dry_run,
+            yes=yes,
+            as_json=as_json,
+            wait_timeout=wait_timeout,
+        )
+        return
     begun = time.monotonic()
     sources = select_all(place, at) if all_ else [select_one(place, storage, at)]
     if directory is None:

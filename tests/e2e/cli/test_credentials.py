@@ -46,6 +46,8 @@ def test_credentials_in_a_uri_reach_only_their_database(
     assert list(run_json("pack", "--all", *tenant)["databases"]) == ["shop"]
     refused = run_command("database", "drop", "shop", "--yes", *tenant, timeout=60)
     assert (refused.returncode, "requires the role operator" in refused.stderr) == (1, True)
+    in_place = "restore", str(tmp_path / "backup"), "--in-place", "--to", f"{nodes}/shop", *tenant[2:]
+    assert "requires the role operator" in run_command(*in_place, timeout=60).stderr
 
     run_json("certs", "issue", "main", "--role", "writer/1", "--dir", str(certs))
     for args in (("backup", str(tmp_path / "backup"), "--from", nodes), ("promote", "--addresses", nodes)):
