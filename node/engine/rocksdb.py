@@ -41,6 +41,9 @@ MAX_KEY_SUFFIX = b"\xff" * 64
 PREFIX_BYTES = 9
 #: Maximum number of iterator steps to try before seeking. A seek costs about as much as ten steps.
 MAX_ITERATOR_STEPS = 8
+#: After this many lookups in oid order, a cursor stops adding the blocks that it steps through to the cache. A
+#: long scan would otherwise fill the cache, and evict the blocks that other reads need.
+MAX_CACHED_SCAN_OBJECTS = 10_000
 #: Maximum number of deleted keys that an iterator skips while it steps to another object.
 _MAX_SKIPPED_TOMBSTONES = 256
 
@@ -98,6 +101,9 @@ def total_order_options() -> rocksdict.ReadOptions:
 
 _STEP_OPTIONS = total_order_options()
 _STEP_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
+_SCAN_OPTIONS = total_order_options()
+_SCAN_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
+_SCAN_OPTIONS.fill_cache(False)
 _PREFIX_OPTIONS = rocksdict.ReadOptions()
 _PREFIX_OPTIONS.set_prefix_same_as_start(True)
 
@@ -114,7 +120,15 @@ class Cursor:
     the next object.
     """
 
-    __slots__ = ("_database", "_last_prefix", "_prefix_iterator", "_step_iterator", "_step_key")
+    __slots__ = (
+        "_database",
+        "_last_prefix",
+        "_prefix_iterator",
+        "_scan_length",
+        "_step_iterator",
+        "_step_key",
+        "_step_options",
+    )
 
     def __init__(self, database: rocksdict.Rdict) -> None:
         self._database = database
@@ -122,6 +136,8 @@ class Cursor:
         self._step_iterator: rocksdict.RdictIter | None = None
         self._step_key = MAX_KEY_SUFFIX  # The key that the step iterator is at, if it served the last lookup.
         self._last_prefix = 0  # The key prefix of the last lookup, as an integer.
+        self._scan_length = 0  # Grows with each lookup in oid order, and shrinks faster with each other lookup.
+        self._step_options = _STEP_OPTIONS
 
     def find_neighbors(self, key: bytes) -> Neighbors:
         """Implement `KeyValueStore.find_neighbors` within one object, for a key that includes the family byte.
@@ -136,6 +152,8 @@ class Cursor:
         ):
             return result
         self._step_key = MAX_KEY_SUFFIX
+        if self._scan_length > 0:
+            self._scan_length = min(self._scan_length, 2 * MAX_CACHED_SCAN_OBJECTS) - MAX_ITERATOR_STEPS
         iterator = self._prefix_iterator
         if iterator is None:
             iterator = self._prefix_iterator = self._database.iter(_PREFIX_OPTIONS)
@@ -165,8 +183,11 @@ class Cursor:
         Returns None if the object has too many revisions or the iterator cannot determine the result.
         """
         iterator, at = self._step_iterator, self._step_key
-        if iterator is None:
-            iterator = self._step_iterator = self._database.iter(_STEP_OPTIONS)
+        self._scan_length += 1
+        options = _SCAN_OPTIONS if self._scan_length > MAX_CACHED_SCAN_OBJECTS else _STEP_OPTIONS
+        if iterator is None or options is not self._step_options:
+            iterator = self._step_iterator = self._database.iter(options)
+            self._step_options, at = options, MAX_KEY_SUFFIX
         found, steps = None, 0
         while at <= key or at is MAX_KEY_SUFFIX:
             if at is MAX_KEY_SUFFIX or (steps == MAX_ITERATOR_STEPS and at < prefix):

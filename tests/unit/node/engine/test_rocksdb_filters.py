@@ -139,3 +139,21 @@ def test_lookup_skips_tables_without_the_object(opened: Open) -> None:
 
     assert 0 < 3 * cached_by(8, range(20, 300, 20)) < cached_by(0, range(320, 600, 20))
     store.close()
+
+
+def test_a_long_scan_does_not_fill_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rocksdb, "MAX_CACHED_SCAN_OBJECTS", 100)
+    store = RocksStore(tmp_path / "db")
+    store.write([("records", p64(oid) + p64(1), bytes(500)) for oid in range(2000)])
+    store.flush()
+
+    def cached_by(oids: range) -> int:
+        before = int(store._db.property_int_value("rocksdb.block-cache-usage") or 0)
+        for oid in oids:
+            assert store.find_neighbors("records", p64(oid) + p64(1), 8)[0] == (p64(oid) + p64(1), bytes(500))
+        return int(store._db.property_int_value("rocksdb.block-cache-usage") or 0) - before
+
+    assert cached_by(range(2000)) < 200 * 500
+    cached_by(range(30, 0, -1))  # other reads end the scan
+    assert cached_by(range(1000, 1080)) > 50 * 500
+    store.close()
