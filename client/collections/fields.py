@@ -20,10 +20,11 @@ class Field:
     A *column* is a list with the value of the first attribute for each of several members. The rest of the path is
     followed for a whole column, so that the referenced objects are loaded in batches.
 
-    Raises AttributeError if no member has the first attribute.
+    Raises AttributeError if no member has the first attribute. With `is_batched`, each column has only some of the
+    matches, and the caller must call `require_path` after the last column.
     """
 
-    def __init__(self, scope: QueryContext, name: str) -> None:
+    def __init__(self, scope: QueryContext, name: str, *, is_batched: bool = False) -> None:
         if not isinstance(name, str):
             raise TypeError(f"expected an attribute name, not {name!r}")
         self.name = name
@@ -34,6 +35,9 @@ class Field:
         #: Whether the attribute has an `each` index.
         self.has_items = self._index is not None and self._index.kind == EACH
         self._is_nocase_in: dict[int, bool] = {}  # for the last attribute of a path, by collection id
+        self._is_batched = is_batched
+        #: By position in the rest of the path: None if any object had the attribute, or else a class without it.
+        self._lacking: dict[int, type | None] = {}
 
     def read(self, cls: type, state: Any) -> Any:
         """Return the value of the first attribute for a member with this class and these attributes."""
@@ -48,8 +52,8 @@ class Field:
 
     def values(self, column: list[Any]) -> list[Any]:
         """Return the value at the end of the path for each member. It is None if a reference is None."""
-        for name in self._rest:
-            column = self._follow(column, name)
+        for position in range(len(self._rest)):
+            column = self._follow(column, position)
         return column
 
     def keys(self, column: list[Any]) -> list[Sequence[Key]]:
@@ -62,9 +66,9 @@ class Field:
             folds = is_nocase(self._index, self._first)
             is_whole = self._index is not None and not self.has_items
             return [self._by_key(value, folds=folds, is_whole=is_whole) for value in column]
-        for name in self._rest[:-1]:
-            column = self._follow(column, name)
-        values = self._follow(column, self._rest[-1])
+        for position in range(len(self._rest) - 1):
+            column = self._follow(column, position)
+        values = self._follow(column, len(self._rest) - 1)
         owners = {id(owner): owner for owner in column}
         folding = {identity for identity, owner in owners.items() if self._is_nocase_member(owner)}
         return [
@@ -88,10 +92,18 @@ class Field:
             found.setdefault(ignore_case(key) if folds else key, item)
         return found or {NONE: None}
 
-    def _follow(self, owners: list[Any], name: str) -> list[Any]:
-        """Return the attribute `name` of each object."""
-        jar, found = self._scope.jar, []
-        has_owner = has_attribute = False
+    def require_path(self) -> None:
+        """Raise AttributeError if none of the objects that were followed has the next attribute of the path."""
+        for position, cls in self._lacking.items():
+            if cls is not None:
+                name = self._rest[position]
+                raise AttributeError(
+                    f"cannot follow {self.name}: {cls.__name__} has no attribute {name!r}", name=name
+                )
+
+    def _follow(self, owners: list[Any], position: int) -> list[Any]:
+        """Return, for each object, the attribute at `position` in the rest of the path."""
+        jar, name, found = self._scope.jar, self._rest[position], []
         for begin in range(0, len(owners), MAX_BATCH_OBJECTS):
             batch = owners[begin : begin + MAX_BATCH_OBJECTS]
             self._scope.prefetch(list({each._p_oid for each in batch if getattr(each, "_p_jar", None) is jar}))
@@ -99,16 +111,16 @@ class Field:
                 if is_multivalued(owner):
                     raise TypeError(f"cannot follow {self.name}: the path leads through a {type(owner).__name__}")
                 state = state_of(owner) if isinstance(owner, Persistent) else {}
-                has_owner = has_owner or owner is not None
                 # A sort order often comes from a request, so a path must not lead to `_p_jar` or `__class__`.
                 if name in state or (owner is not None and not name.startswith("_") and hasattr(owner, name)):
-                    has_attribute = True
+                    self._lacking[position] = None
                     found.append(state[name] if name in state else getattr(owner, name))
                 else:
                     found.append(None)
-        if has_owner and not has_attribute:
-            cls = next(type(owner) for owner in owners if owner is not None)
-            raise AttributeError(f"cannot follow {self.name}: {cls.__name__} has no attribute {name!r}", name=name)
+                    if owner is not None:
+                        self._lacking.setdefault(position, type(owner))
+        if not self._is_batched:
+            self.require_path()
         return found
 
     def _is_nocase_member(self, owner: Any) -> bool:

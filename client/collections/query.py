@@ -16,6 +16,7 @@ from .columns import ListedMembers, Selection
 from .composite import plan_with_composites, use_composites
 from .conditions import as_condition
 from .cursor import Cursor
+from .deletion import delete_members
 from .fields import Field, load_columns
 from .fulltext import Ranking, parse
 from .index_set import IndexedCollection
@@ -262,9 +263,8 @@ class Query(Generic[Member]):
         Raises:
             StillReferred: A foreign key refers to one of the members. No member was removed.
         """
-        members = list(self)
-        self._collection.remove_members(members)
-        return len(members)
+        scope = QueryContext(self._collection, loads=False)
+        return delete_members(scope, self._member_ids(scope))
 
     if not TYPE_CHECKING:  # Type checkers should reject `len(query)` too.
 
