@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 
+from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import skip_oids
 
 from ..cluster import Call, Cluster
 
@@ -53,12 +55,17 @@ class OidAllocator:
     def allocate(self) -> bytes:
         """Return a new, unique oid. Raises the errors of `Cluster.call_leader`."""
         with self._lock:
+            min_oid = 0
             while self.next == self._end:
-                event, _ = self._cluster.call_leader(Call("allocate_oids", pb.AllocateOids(count=self._size)))
+                request = pb.AllocateOids(count=self._size, min_oid=min_oid)
+                event, _ = self._cluster.call_leader(Call("allocate_oids", request))
                 first = int.from_bytes(event.oids.first)
                 self._end = first + event.oids.count  # set first: `skip_restored` reads both without the lock
                 self.next = min(max(first, self._min_oid), self._end)
                 self._size = min(MAX_RANGE_SIZE, self._size * 2)
+                # The lost transactions may have skipped billions of oids, which is too far to go range by range.
+                if self.next == self._end and self._cluster.limits.level >= OID_SKIP_LEVEL:
+                    min_oid = skip_oids(self._min_oid, event.oids.first)
             oid = self.next
             self.next += 1
         return oid.to_bytes(8)

@@ -1,0 +1,18 @@
+"""A client's oids after the cluster was rolled back."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from raftstorage.client.storage.oids import OidAllocator
+from raftstorage.proto import OID_SKIP_LEVEL
+
+
+def test_a_rollback_to_before_a_skip_takes_two_requests(embedded):
+    cluster, lost = embedded.cluster, 1 << 40
+    assert cluster.supports_level(OID_SKIP_LEVEL)
+    remaining = [cluster.call_leader] * 2
+    allocator = OidAllocator(mock.Mock(limits=cluster.limits, call_leader=lambda call: remaining.pop()(call)))
+    allocator.next = lost
+    allocator.discard_range()
+    assert int.from_bytes(allocator.allocate()) > lost
