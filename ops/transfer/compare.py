@@ -7,8 +7,9 @@ were deleted or unreferenced at that time. Any other missing record was lost.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
 from BTrees.QQBTree import QQBTree
@@ -78,8 +79,8 @@ class MissingRecords:
         if self._newest and tid <= self._packed:
             self._newest.pop(int.from_bytes(oid), None)
 
-    def check(self) -> int:
-        """Raise DatabasesDiffer if a missing record was not garbage.
+    def check(self, upcoming: Callable[[], Iterable[Any]]) -> int:
+        """Raise DatabasesDiffer if a missing record was not garbage, or the `upcoming` transactions need it.
 
         Scans the endpoint once if any record is missing. Returns the number of missing objects that cannot be
         checked because some records are unreadable.
@@ -87,7 +88,7 @@ class MissingRecords:
         if not self._newest:
             return 0
         evidence = _Evidence()
-        for transaction in self._endpoint.transactions():
+        for transaction in chain(self._endpoint.transactions(), upcoming()):
             tid = int.from_bytes(transaction.tid)
             for record in last_records(transaction).values():
                 self._collect_evidence(int.from_bytes(record.oid), tid, record.data, evidence)
@@ -163,19 +164,24 @@ class Side:
     endpoint: Endpoint
     transactions: Iterator[Any]
     partial: bool = False
+    #: Returns the transactions that are about to be copied to this side.
+    upcoming: Callable[[], Iterable[Any]] = tuple
 
 
-def compare(left: Side, right: Side, progress: Callable[[int], object] | None = None) -> Counts:
+def compare(
+    left: Side, right: Side, progress: Callable[[int], object] | None = None, *, with_blobs: bool = True
+) -> Counts:
     """Compare both sides completely, and raise DatabasesDiffer at the first difference.
 
     Records that a pack may have removed do not count as differences. Blobs are compared if both sides support
-    them. `progress` is called with the number of bytes in each transaction.
+    them and `with_blobs` is set. `progress` is called with the number of bytes in each transaction.
     """
-    return _Comparison(left, right).run(progress or (lambda count: None))
+    return _Comparison(left, right, with_blobs).run(progress or (lambda count: None))
 
 
 class _Comparison:
-    def __init__(self, left: Side, right: Side) -> None:
+    def __init__(self, left: Side, right: Side, with_blobs: bool) -> None:
+        self._with_blobs = with_blobs
         self._left = left
         self._right = right
         self._counts = Counts()
@@ -199,7 +205,7 @@ class _Comparison:
                 self._compare_transactions(one, other)
                 progress(counts.bytes - before)
                 one, other = next(left.transactions, None), next(right.transactions, None)
-        counts.unexplained = self._missing_left.check() + self._missing_right.check()
+        counts.unexplained = self._missing_left.check(left.upcoming) + self._missing_right.check(right.upcoming)
         return counts
 
     def _add_missing_transaction(
@@ -277,7 +283,7 @@ class _Comparison:
 
     def _compare_blobs(self, record: Any, other: Any, tid: bytes) -> None:
         left, right = self._left.endpoint, self._right.endpoint
-        if not (left.has_blob(record) or right.has_blob(other)):
+        if not self._with_blobs or not (left.has_blob(record) or right.has_blob(other)):
             return
         if left.open_blob is None or right.open_blob is None:
             self._counts.blobs_unseen += 1

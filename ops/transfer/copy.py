@@ -19,20 +19,16 @@ from raftstorage.client.storage.multidb import LIST_REFERENCE_OPCODES
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.progress import ProgressBars
+from raftstorage.proto.epochs import Ancestry, Position, compare_epochs
 from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
 from .compare import Counts, DatabasesDiffer, Side, compare
-from .endpoints import Endpoint, Target, TransactionProxy, last_records, truncate_metadata
-
-#: The number of most recent common transactions that are compared before an incremental copy.
-OVERLAP_TRANSACTIONS = 50
-#: The number of tid ticks per second, and the increasing time windows, in seconds, in which the most recent common
-#: transactions are searched for.
-_TICKS_PER_SECOND = (1 << 32) // 60
-_SEARCH_WINDOW_SECONDS = (1, 60, 3600, 24 * 3600, 365 * 24 * 3600)
+from .endpoints import ClusterEndpoint, Endpoint, Target, TransactionProxy, last_records, truncate_metadata
+from .receipt import Receipt, RevisionId
+from .resume import ResumeCheck
 
 
 class CurrentRevisions:
@@ -93,6 +89,8 @@ class CopyResult:
     notes: list[str] = field(default_factory=list)
     #: The names of the other databases that the copied records refer to.
     referenced_databases: set[str] = field(default_factory=set)
+    #: The revisions, of this run or an earlier one, that were copied without their blobs.
+    missing_blobs: list[RevisionId] = field(default_factory=list)
 
 
 def copy(
@@ -148,8 +146,13 @@ def copy(
             f"between that and {since.hex()}: export to a new file. Nothing was written",
             2,
         )
+    cluster = source if isinstance(source, ClusterEndpoint) else target
+    position = cluster.position()
     if outcome.resumed_after != Z64:
-        _check_common(source, target, outcome.resumed_after, current_only, same_database)
+        check = ResumeCheck(source, target, outcome.resumed_after, position, current_only=current_only)
+        check.run(bars, same_database=same_database, since=since)
+        outcome.notes += check.notes
+        outcome.missing_blobs += check.missing_blobs
     if (
         outcome.resumed_after != Z64
         and since == Z64
@@ -164,14 +167,30 @@ def copy(
         )
     start = max(next_tid(outcome.resumed_after), since)
     with _value_errors_as_failures():
+        if source.keeps_garbage() and not target.store_mark():
+            outcome.notes.append(
+                f"other databases may refer to this one: never pack {target.name} with garbage collection "
+                "(`pack-gc false`), and run `raftstorage keep-garbage` after importing it into a cluster"
+            )
         if start <= outcome.last:
             _copy_transactions(source, target, start, outcome, bars, current_only)
             while (last := source.consistent_tid(outcome.last)) > outcome.last:
                 following, outcome.last = next_tid(outcome.last), last
                 _copy_transactions(source, target, following, outcome, bars, current_only)
+        else:
+            target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, bars, current_only)
+    _save_receipt(target if cluster is source else source, position, cluster.position(), outcome)
     return outcome
+
+
+def _save_receipt(other: Endpoint, before: Position, after: Position, outcome: CopyResult) -> None:
+    """Save the receipt if `other` is a Data.fs. The positions are the cluster's, before and after the copy."""
+    was_rolled_back = before.epochs and compare_epochs(before, after) is not Ancestry.ANCESTOR
+    if other.receipt_file is not None and not was_rolled_back:
+        last, end = other.last_tid(), other.end_offset()
+        other.receipt_file.save(Receipt(after.at(last, after.pack_steps), outcome.missing_blobs), end)
 
 
 @contextmanager
@@ -263,6 +282,7 @@ class _CheckedTransactions:
             self._source.open_blob(record.oid, tid).close()
         except POSKeyError:
             self._outcome.problems.append(f"{name} is a blob whose file is missing; only its record was copied")
+            self._outcome.missing_blobs.append((record.oid, tid))
             return False
         return True
 
@@ -293,78 +313,6 @@ def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes)
     mine, theirs = (next(side.transactions(Z64, target_tid), None) for side in (source, target))
     is_later = mine is not None and theirs is not None and mine.tid < theirs.tid
     return is_later and target.keeps_history and target.packed_tid() == Z64
-
-
-def _check_common(
-    source: Endpoint, target: Endpoint, target_tid: bytes, current_only: bool, same_database: bool
-) -> None:
-    """Raise CommandError unless the first and the most recent common transactions are equal on both sides.
-
-    With `same_database`, the two sides need no common transaction, as long as packs explain all missing records.
-    """
-    first = next(target.transactions(Z64, target_tid), None)
-    equal = 0
-    # A pack may have removed every transaction from the target, which leaves nothing to compare.
-    for start, stop in (
-        () if first is None else ((first.tid, first.tid), (_find_overlap_start(target, target_tid), target_tid))
-    ):
-        equal += _compare_range(source, target, start, stop, current_only)
-    if equal or _has_common_tid(source.transactions(Z64, target_tid), target.transactions(Z64, target_tid)):
-        return
-    if not same_database:
-        raise CommandError(
-            f"{target.name} is not empty, and has no transaction in common with {source.name}. Nothing "
-            "was written. If the target is an earlier state of the source, and a pack removed their "
-            "common transactions, use --same-database",
-            2,
-        )
-    _compare_range(source, target, Z64, target_tid, current_only)
-
-
-def _compare_range(source: Endpoint, target: Endpoint, start: bytes, stop: bytes, current_only: bool) -> int:
-    """Compare the range `start` to `stop`, and count its common transactions.
-
-    Raises CommandError if the two sides differ.
-    """
-    try:
-        return compare(
-            Side(source, source.transactions(start, stop)),
-            Side(target, target.transactions(start, stop), partial=current_only),
-        ).transactions
-    except DatabasesDiffer as error:
-        raise CommandError(
-            f"{target.name} is not empty, and is not an earlier state of {source.name}: {error}. "
-            "Nothing was written",
-            2,
-        ) from None
-
-
-def _has_common_tid(some: Iterator[Any], others: Iterator[Any]) -> bool:
-    """Return whether the two sides share any tid. After packs, only the middle of the range may be shared."""
-    one, other = next(some, None), next(others, None)
-    while one is not None and other is not None and one.tid != other.tid:
-        if one.tid < other.tid:
-            one = next(some, None)
-        else:
-            other = next(others, None)
-    return one is not None and other is not None
-
-
-def _find_overlap_start(target: Endpoint, target_tid: bytes) -> bytes:
-    """Return the tid at which the target's last OVERLAP_TRANSACTIONS transactions up to `resumed_after` start.
-
-    The search widens backwards in steps, so that a large target is not read from the beginning.
-    """
-    for seconds in _SEARCH_WINDOW_SECONDS:
-        start = max(1, int.from_bytes(target_tid) - seconds * _TICKS_PER_SECOND).to_bytes(8)
-        if (
-            sum(1 for _ in zip(range(OVERLAP_TRANSACTIONS), target.transactions(start, target_tid), strict=False))
-            == OVERLAP_TRANSACTIONS
-        ):
-            break
-    newest: deque[bytes] = deque(maxlen=OVERLAP_TRANSACTIONS)
-    newest.extend(each.tid for each in target.transactions(start, target_tid))
-    return newest[0] if newest else Z64
 
 
 def _verify(

@@ -126,6 +126,8 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         self.size = self._file.seek(0, 2)
         self._unfinished = self.size  # the offset at which `scan_headers` found an unfinished transaction
         self._intact = IntactPrefix()
+        #: The offset after the last readable transaction. Set by `scan_headers`.
+        self.end = _MAGIC_LENGTH
         self.corruptions: list[Corruption] = []
 
     def __enter__(self) -> DataFile:
@@ -174,7 +176,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         self.corruptions = []
         position, last, bound = self._intact
         packed = PackBound(bound)
-        intact = None
+        intact, self.end = None, position
         while position < self.size:
             try:
                 header = self._read_valid_header(position, last)
@@ -186,7 +188,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                 position = end
                 continue
             if header.status != "u":
-                last = header.tid
+                last, self.end = header.tid, position + header.tlen + 8
                 packed.add(header.tid, header.status)
             position += header.tlen + 8
         self._intact = intact or IntactPrefix(position, last, packed.tid)
@@ -194,16 +196,21 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
 
     def load_checkpoint(self) -> None:
         """Load Data.fs.checked, so that `scan_headers` resumes there, unless a pack has replaced the Data.fs."""
-        with suppress(OSError, _CorruptTransaction):
+        with suppress(OSError):
             data = self._checkpoint_path.read_bytes()
             if len(data) != _CHECKPOINT.size + 4 or google_crc32c.value(data[:-4]) != int.from_bytes(data[-4:]):
                 return
             inode, *known = _CHECKPOINT.unpack(data[:-4])
             intact = IntactPrefix(*known)
-            if inode == self._inode() and intact.end <= self.size:
-                _, header = self._transaction_before(intact.end, maxtid)
-                if header.tid == intact.tid:
-                    self._intact = intact
+            if inode == self._inode() and self.has_transaction_ending_at(intact.end, intact.tid):
+                self._intact = intact
+
+    def has_transaction_ending_at(self, end: int, tid: bytes) -> bool:
+        """Return whether the transaction `tid` ends at the offset `end`."""
+        try:
+            return end <= self.size and self._transaction_before(end, maxtid)[1].tid == tid
+        except _CorruptTransaction:
+            return False
 
     def save_checkpoint(self) -> None:
         """Save the end of the intact prefix to Data.fs.checked, if the directory is writable."""

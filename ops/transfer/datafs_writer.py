@@ -17,6 +17,7 @@ from ZODB.FileStorage import FileStorage
 
 from .datafs_reader import DataFile
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
+from .receipt import ReceiptFile
 
 
 def open_target(text: str, blob_dir: Path | None = None) -> AbstractContextManager[Target]:
@@ -76,6 +77,7 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
         _truncate_unfinished(partial)
     try:
         with _open(partial, blob_dir) as target:
+            target.receipt_file = ReceiptFile(partial, path)
             yield target
             written = target.last_tid() != Z64
         if written:
@@ -103,6 +105,10 @@ class _FileTarget(Target):
     def __init__(self, path: Path, storage: FileStorage) -> None:
         super().__init__(str(path), storage)
         self._path = path
+        self.receipt_file = ReceiptFile(path)
+
+    def end_offset(self) -> int:
+        return self.size()
 
     def packed_tid(self) -> bytes:
         with DataFile(self._path) as file:

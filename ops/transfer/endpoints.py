@@ -22,12 +22,16 @@ from typing import Any, Self
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
+from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
+from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.tpc import as_bytes, extension_bytes
 from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES
+from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import sync
@@ -36,6 +40,7 @@ from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorage
 from ZODB.POSException import POSKeyError, UndoError
 
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound
+from .receipt import ReceiptFile
 
 #: The name prefix of the temporary files in which blobs are staged for a target.
 COPY_PREFIX = "raftstorage-copy-"
@@ -67,6 +72,7 @@ class Endpoint:
         self.storage = storage
         # Only RelStorage has this attribute. All other iterable storages keep history.
         self.keeps_history = getattr(storage, "keep_history", True) is not False
+        self.receipt_file: ReceiptFile | None = None  # only a Data.fs has one
         self.corruptions: list[Corruption] = []
         with ExitStack() as stack:
             stack.callback(storage.close)
@@ -89,6 +95,23 @@ class Endpoint:
         The result is later than `tid` if a concurrent pack may have removed revisions that were current at `tid`.
         """
         return tid
+
+    def position(self) -> Position:
+        """Return the current position, if the storage records its epochs."""
+        return NO_POSITION
+
+    def end_offset(self) -> int:
+        """Return the offset after the last transaction of a Data.fs, or 0 for another storage."""
+        return 0
+
+    def keeps_garbage(self) -> bool:
+        """Return whether the storage has the keep-garbage mark outside its records."""
+        with zodb_errors():
+            return isinstance(self.storage, ClientStorage) and gc_marker.has_mark(self.storage.cluster)
+
+    def own_pack_tid(self) -> bytes:
+        """Like `packed_tid`, but may omit packs from before the data was copied here, if that is faster."""
+        return self.packed_tid()
 
     def size(self) -> int:
         """Return the approximate size in bytes, for a progress bar."""
@@ -118,7 +141,7 @@ class Endpoint:
             return record.data is not None
         if hasattr(record, "blob"):  # only records from a cluster have this attribute
             return record.blob is not None
-        return self.open_blob is not None and self._has_file(self.open_blob, record)
+        return self.open_blob is not None and self._has_file(record)
 
     def blob_of(self, record: Any) -> Any:
         """Open the record's blob, or return None if the record has no blob or the blob's file is missing.
@@ -132,14 +155,23 @@ class Endpoint:
         except POSKeyError:
             return None
 
-    def _has_file(self, open_blob: OpenBlob, record: Any) -> bool:
-        if not may_have_blob(record.data):
-            return False  # avoid opening the blob, which may cost a request to a server
+    def stores_blob_of(self, record: Any) -> bool:
+        """Return whether the storage has a blob's data for one of its records."""
+        return record.blob is not None if hasattr(record, "blob") else self.can_open_blob(record.oid, record.tid)
+
+    def can_open_blob(self, oid: bytes, tid: bytes) -> bool:
+        """Return whether the storage has a blob's data for a revision."""
+        if self.open_blob is None:
+            return False
         try:
-            open_blob(record.oid, record.tid).close()
+            self.open_blob(oid, tid).close()
         except POSKeyError:
             return False
         return True
+
+    def _has_file(self, record: Any) -> bool:
+        # Look at the record first, because opening the blob may cost a request to a server.
+        return may_have_blob(record.data) and self.can_open_blob(record.oid, record.tid)
 
 
 def _last_tid(storage: Any) -> bytes:
@@ -170,6 +202,7 @@ class FileEndpoint(Endpoint):
     def __init__(self, path: Path, blob_dir: Path | None) -> None:
         self.file = DataFile(path)
         super().__init__(str(path), self.file)
+        self.receipt_file = ReceiptFile(path)
         self.file.load_checkpoint()
         self._last, self._packed = self.file.scan_headers()
         self.file.save_checkpoint()
@@ -190,6 +223,9 @@ class FileEndpoint(Endpoint):
     def packed_tid(self) -> bytes:
         return self._packed
 
+    def end_offset(self) -> int:
+        return self.file.end
+
     def size(self) -> int:
         return self.file.size
 
@@ -197,7 +233,7 @@ class FileEndpoint(Endpoint):
         yield from self.file.iterator(start, stop)
         self.corruptions = self.file.corruptions
 
-    def _has_file(self, open_blob: OpenBlob, record: Any) -> bool:
+    def _has_file(self, record: Any) -> bool:
         return Path(self._blobs.getBlobFilename(record.oid, record.tid)).exists()
 
     def _open(self, oid: bytes, tid: bytes) -> Any:
@@ -215,6 +251,11 @@ class Target(Endpoint):
         if not IStorageRestoreable.providedBy(storage):
             self._closing.close()
             raise CommandError(f"cannot copy transactions to {name}: the storage does not support restore()", 2)
+
+    def store_mark(self) -> bool:
+        """Set the keep-garbage mark without a transaction. Returns False if the storage cannot do that."""
+        with zodb_errors():
+            return isinstance(self.storage, ClientStorage) and gc_marker.store_mark(self.storage.cluster)
 
     def store_transactions(
         self, transactions: Iterable[Any], source: Endpoint, progress: Callable[[], object]
@@ -437,6 +478,7 @@ class ClusterEndpoint(Target):
     def __init__(
         self, addresses: str, wait_timeout: float, *, read_only: bool = False, without_majority: bool = False
     ) -> None:
+        self._without_majority = without_majority
         with ExitStack() as stack:
             blobs = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftstorage-blobs-"))
             opened = partial(
@@ -466,6 +508,13 @@ class ClusterEndpoint(Target):
         last = self.last_tid() if stop is None else min(stop, self.last_tid())
         # A copy that a pack has overtaken reads on to `consistent_tid`.
         return TransactionReader(self.storage.cluster, last, on_pack="continue").transactions(start, last)
+
+    def position(self) -> Position:
+        with zodb_errors():
+            return NO_POSITION if self._without_majority else read_position(self.storage.cluster)
+
+    def own_pack_tid(self) -> bytes:
+        return bytes(self.storage.lastPack())
 
     def consistent_tid(self, tid: bytes) -> bytes:
         if self.storage.lastPack() <= tid:

@@ -180,7 +180,7 @@ def test_package_index_is_imported_read_and_exported_unchanged(
     out = disk_directory / "out.fs"
     done = raftstorage("export", str(out), "--from", cluster.addresses)
     assert done.returncode == 0
-    assert sorted(p.name for p in disk_directory.iterdir()) == ["cluster", "out.fs"]
+    assert sorted(p.name for p in disk_directory.iterdir()) == ["cluster", "out.fs", "out.fs.position"]
     for ours, theirs in zip(transactions(out), transactions(path), strict=True):
         assert ours == theirs
 

@@ -270,6 +270,7 @@ def test_same_database_is_required_if_a_pack_left_nothing_in_common(tmp_path: Pa
     storage = ClientStorage(db_address)
     storage.pack(time.time() + 1000, referencesf)
     storage.close()
+    (tmp_path / "out.fs.position").unlink()  # the receipt would prove it
     with pytest.raises(CommandError, match="--same-database"):
         run_export(out, db_address)
     assert run_export(out, db_address, same_database=True, verify=True).copied.transactions == 1

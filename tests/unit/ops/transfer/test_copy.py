@@ -14,7 +14,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
-from raftstorage.ops.transfer import copy
+from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, FileEndpoint
 from rich.console import Console
 from ZODB.FileStorage import FileIterator, FileStorage
@@ -46,7 +46,10 @@ def test_import_then_export_preserves_everything(
     assert outcome.compared.transactions == len(original)
     assert content_of(out) == original
     assert any(record[3] for each in original for record in each[5]), "the test data has no undo"
-    assert sorted(each.name for each in tmp_path.iterdir() if each.name.startswith("out")) == ["out.fs"]
+    assert sorted(each.name for each in tmp_path.iterdir() if each.name.startswith("out")) == [
+        "out.fs",
+        "out.fs.position",
+    ]
 
 
 def test_a_second_run_copies_only_new_transactions(
@@ -163,7 +166,7 @@ def repeated(tmp_path: Path) -> Path:
             connection.root()["fruit"]["name"] = name
     db.undo(db.undoInfo(0, 1)[0]["id"])
     transaction.commit()
-    for n in range(copy.OVERLAP_TRANSACTIONS + 1):
+    for n in range(resume.OVERLAP_TRANSACTIONS + 1):
         with db.transaction() as connection:
             connection.root()["n"] = n
     db.close()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import ZODB
-from raftstorage.ops.transfer import copy
+from raftstorage.ops.transfer import resume
 from raftstorage.ops.transfer.datafs_reader import DataFile
 from ZODB.FileStorage import FileStorage
 from ZODB.serialize import referencesf
@@ -19,7 +19,7 @@ from tests.unit.ops.transfer.files import append_changes, content, content_of, m
 
 @pytest.fixture(autouse=True)
 def few_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copy, "OVERLAP_TRANSACTIONS", 3)
+    monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 3)
 
 
 def test_old_transactions_are_not_read_again(

@@ -1,0 +1,63 @@
+"""The receipt of the latest import from or export to a Data.fs, which is stored next to it as Data.fs.position."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Position
+
+from .datafs_reader import DataFile
+
+#: An oid and a tid.
+RevisionId = tuple[bytes, bytes]
+
+
+class Receipt(NamedTuple):
+    """Records that the file was equal to a cluster at `position`, and that both lacked `missing_blobs`."""
+
+    position: Position
+    missing_blobs: Sequence[RevisionId] = ()
+
+
+class ReceiptFile:
+    """Stores the receipt for the Data.fs at `data_path`. `final_path` is the name that a new file will get."""
+
+    def __init__(self, data_path: Path, final_path: Path | None = None) -> None:
+        self._data_path = data_path
+        self._path = Path(f"{final_path or data_path}.position")
+
+    @property
+    def is_writable(self) -> bool:
+        return os.access(self._path.parent, os.W_OK)
+
+    def load(self) -> Receipt | None:
+        """Return the receipt, if there is one and the Data.fs has only been appended to since.
+
+        The last transaction then still ends at the same offset, which a pack that removes anything changes.
+        """
+        with suppress(OSError, ValueError, KeyError, TypeError, DecodeError), DataFile(self._data_path) as file:
+            fields = json.loads(self._path.read_bytes())
+            position = Position.from_message(pb.Position.FromString(bytes.fromhex(fields["position"])))
+            if file.has_transaction_ending_at(fields["end"], position.last_tid):
+                blobs = [(bytes.fromhex(oid), bytes.fromhex(tid)) for oid, tid in fields["missing_blobs"]]
+                return Receipt(position, blobs)
+        return None
+
+    def save(self, receipt: Receipt, end: int) -> None:
+        """Store the receipt if possible. Its last transaction ends at the offset `end`."""
+        fields = {
+            "end": end,
+            "position": receipt.position.to_message().SerializeToString().hex(),
+            "missing_blobs": [(oid.hex(), tid.hex()) for oid, tid in receipt.missing_blobs],
+        }
+        with suppress(OSError):
+            self._path.unlink(missing_ok=True)  # never write through a link, or into another user's file
+            with self._path.open("x") as file:
+                json.dump(fields, file)

@@ -1,0 +1,225 @@
+"""Checks that a target which is not empty is an earlier state of the source, before a copy continues it.
+
+The last run of a migration happens during downtime, so the check reads only a few transactions while the two sides
+have provably only been appended to. The proof is the receipt of a Data.fs, or else the target's last transaction.
+Without proof, all records are compared.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
+from raftstorage.ops.ancestry import find_in_cluster
+from raftstorage.ops.errors import CommandError
+from raftstorage.ops.progress import ProgressBars
+from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
+from raftstorage.proto.epochs import compare as compare_positions
+from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.text import format_count
+
+from .compare import DatabasesDiffer, Side, compare
+from .endpoints import ClusterEndpoint, Endpoint, last_records
+from .receipt import Receipt, RevisionId
+
+#: The number of most recent common transactions that are compared before an incremental copy.
+OVERLAP_TRANSACTIONS = 50
+#: The number of tid ticks per second, and the increasing time windows, in seconds, in which the most recent common
+#: transactions are searched for.
+_TICKS_PER_SECOND = (1 << 32) // 60
+_SEARCH_WINDOW_SECONDS = (1, 60, 3600, 24 * 3600, 365 * 24 * 3600)
+
+
+class ResumeCheck:
+    """Checks a target whose last transaction is `target_tid`. `position` is that of the side that is a cluster.
+
+    Attributes:
+        notes: Messages for the user.
+        missing_blobs: The blobs of earlier runs that neither side has.
+    """
+
+    def __init__(
+        self, source: Endpoint, target: Endpoint, target_tid: bytes, position: Position, *, current_only: bool
+    ) -> None:
+        self._source = source
+        self._target = target
+        self._tid = target_tid
+        self._position = position
+        self._current_only = current_only
+        self._is_export = isinstance(source, ClusterEndpoint)
+        self._receipt_file = source.receipt_file or target.receipt_file
+        self.notes: list[str] = []
+        self.missing_blobs: list[RevisionId] = []
+
+    def run(self, bars: ProgressBars, *, same_database: bool, since: bytes) -> None:
+        """Raise CommandError, with exit code 2, unless the copy can continue.
+
+        With `same_database`, the sides need no common transaction, as long as packs explain all missing records.
+        `since` is as for `copy`.
+        """
+        source, target, tid = self._source, self._target, self._tid
+        receipt = self._receipt_file.load() if self._receipt_file else None
+        if receipt is not None and receipt.position.last_tid != tid:
+            receipt = None
+        is_proven = receipt is not None and self._is_proven_by(receipt)
+        first = next(target.transactions(Z64, tid), None)  # a pack may have removed every transaction
+        samples = () if first is None else ((first.tid, first.tid), (_find_overlap_start(target, tid), tid))
+        equal = sum(self._compare(start, stop) for start, stop in samples)
+        lacks_receipt = receipt is None and self._receipt_file is not None and self._receipt_file.is_writable
+        is_proven = is_proven or (not lacks_receipt and self._is_proven_by_last_transaction())
+        if not is_proven:
+            with bars.track_bytes("comparing with the earlier copy", target.size()) as advance:
+                if equal or _has_common_tid(source.transactions(Z64, tid), target.transactions(Z64, tid)):
+                    has_beginning = _is_packed(first) and since == Z64
+                    self._compare(Z64 if first is None or has_beginning else first.tid, tid, advance)
+                elif same_database:
+                    self._compare(Z64, tid, advance)
+                else:
+                    raise CommandError(
+                        f"{target.name} is not empty, and has no transaction in common with {source.name}. "
+                        "Nothing was written. If the target is an earlier state of the source, and a pack removed "
+                        "their common transactions, use --same-database",
+                        2,
+                    )
+        if target.open_blob is None and target.receipt_file is None:
+            if next(self._find_missing_blobs(lambda _: None), None):
+                self.notes.append(f"earlier blobs were not checked: {target.name} was opened without blobs")
+        elif self._is_export or not is_proven:
+            with bars.track_bytes("checking blobs", target.size()) as advance:
+                self._require_missing_in_source(self._find_missing_blobs(advance))
+        elif receipt is not None:
+            self._require_missing_in_source(receipt.missing_blobs)
+
+    # ---- proofs ----------------------------------------------------------------------------------------
+
+    def _is_proven_by(self, receipt: Receipt) -> bool:
+        """Return whether the cluster's epochs prove the receipt. Raises CommandError if they disprove it."""
+        saved, now = receipt.position, self._position
+        if not self._is_export:  # a pack of the target may have removed objects that the source still uses
+            return compare_epochs(saved, now) is Ancestry.ANCESTOR and saved.pack_steps == now.pack_steps
+        if compare_epochs(saved, now) is Ancestry.ANCESTOR:
+            return compare_positions(saved, now, self._find_in_source) is Ancestry.ANCESTOR
+        # A lost pack need not have affected the file, so only lost transactions are a reason to refuse.
+        has_diverged = compare_epochs(saved.at(self._tid), now) is Ancestry.DIVERGED
+        if has_diverged and self._find_in_source(self._tid) is not Presence.FOUND:
+            raise self._not_an_earlier_state(
+                f"the database was rolled back, and has lost transaction {self._tid.hex()}"
+            )
+        return False
+
+    def _is_proven_by_last_transaction(self) -> bool:
+        """Return whether both sides have the target's last transaction, and no pack has come between them."""
+        source, target, tid = self._source, self._target, self._tid
+        if any(next(side.transactions(tid, tid), None) is None for side in (source, target)):
+            return False
+        if _is_packed(next(source.transactions(next_tid(tid)), None)):
+            return False
+        packed = Z64 if self._current_only else min(target.own_pack_tid(), tid)
+        if packed == Z64:
+            return True
+        # If only the target was packed, the source can bring back objects that the target has collected.
+        return all(map(_is_packed, source.transactions(_find_overlap_start(source, packed), packed)))
+
+    def _find_in_source(self, tid: bytes) -> Presence:
+        return find_in_cluster(self._source.storage.cluster, tid)
+
+    def _compare(self, start: bytes, stop: bytes, progress: Callable[[int], object] | None = None) -> int:
+        """Compare the records from `start` to `stop`, and count the common transactions."""
+        source, target = self._source, self._target
+        upcoming = partial(source.transactions, next_tid(self._tid))
+        try:
+            return compare(
+                Side(source, source.transactions(start, stop)),
+                Side(target, target.transactions(start, stop), self._current_only, upcoming),
+                progress,
+                with_blobs=False,
+            ).transactions
+        except DatabasesDiffer as error:
+            raise self._not_an_earlier_state(str(error)) from None
+
+    def _not_an_earlier_state(self, reason: str) -> CommandError:
+        return CommandError(
+            f"{self._target.name} is not empty, and is not an earlier state of {self._source.name}: {reason}. "
+            "Nothing was written. Copy into an empty target",
+            2,
+        )
+
+    # ---- blobs -----------------------------------------------------------------------------------------
+
+    def _find_missing_blobs(self, progress: Callable[[int], object]) -> Iterator[RevisionId]:
+        """Yield the target's revisions that should have a blob, but have none."""
+        target = self._target
+        # Only the source knows which encrypted or encoded records have blobs. It is read only if there are any.
+        theirs: Iterator[Any] | None = None
+        other: Any = None
+        for transaction in target.transactions(Z64, self._tid):
+            tid, records = transaction.tid, last_records(transaction).values()
+            progress(sum(len(record.data or b"") for record in records))
+            unreadable = set()
+            for record in records:
+                if may_have_blob(record.data) and not target.stores_blob_of(record):
+                    if is_blob_record(record.data):
+                        yield record.oid, tid
+                    else:
+                        unreadable.add(record.oid)
+            if unreadable:
+                theirs = theirs or self._source.transactions(tid, self._tid)
+                if other is None or other.tid < tid:
+                    other = next((each for each in theirs if each.tid >= tid), None)
+                for record in other if other is not None and other.tid == tid else ():
+                    if record.oid in unreadable and self._source.stores_blob_of(record):
+                        yield record.oid, tid
+
+    def _require_missing_in_source(self, blobs: Iterable[RevisionId]) -> None:
+        """Raise CommandError if the source has one of these blobs, which the target lacks."""
+        for oid, tid in blobs:
+            if self._source.can_open_blob(oid, tid):
+                advice = (
+                    "Check that --blob-dir is its blob directory, or export to a new file"
+                    if self._is_export
+                    else "An earlier import did not find its file: import into an empty database"
+                )
+                raise CommandError(
+                    f"the blob of object {oid.hex()} of transaction {tid.hex()} is missing in "
+                    f"{self._target.name}. Nothing was written. {advice}",
+                    2,
+                )
+            self.missing_blobs.append((oid, tid))
+        if self.missing_blobs:
+            count = format_count(len(self.missing_blobs), "blob file")
+            self.notes.append(f"both sides are missing {count} of earlier transactions")
+
+
+def _is_packed(transaction: Any) -> bool:
+    return transaction is not None and transaction.status in ("p", b"p")
+
+
+def _has_common_tid(some: Iterator[Any], others: Iterator[Any]) -> bool:
+    """Return whether the two sides share any tid. After packs, only the middle of the range may be shared."""
+    one, other = next(some, None), next(others, None)
+    while one is not None and other is not None and one.tid != other.tid:
+        if one.tid < other.tid:
+            one = next(some, None)
+        else:
+            other = next(others, None)
+    return one is not None and other is not None
+
+
+def _find_overlap_start(target: Endpoint, target_tid: bytes) -> bytes:
+    """Return the tid at which the target's last OVERLAP_TRANSACTIONS transactions up to `target_tid` start.
+
+    The search widens backwards in steps, so that a large target is not read from the beginning.
+    """
+    for seconds in _SEARCH_WINDOW_SECONDS:
+        start = max(1, int.from_bytes(target_tid) - seconds * _TICKS_PER_SECOND).to_bytes(8)
+        if (
+            sum(1 for _ in zip(range(OVERLAP_TRANSACTIONS), target.transactions(start, target_tid), strict=False))
+            == OVERLAP_TRANSACTIONS
+        ):
+            break
+    newest: deque[bytes] = deque(maxlen=OVERLAP_TRANSACTIONS)
+    newest.extend(each.tid for each in target.transactions(start, target_tid))
+    return newest[0] if newest else Z64

@@ -1,0 +1,142 @@
+"""A repeated import or export is incremental only with proof, and never continues a diverged copy."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing, contextmanager
+
+import pytest
+import transaction
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
+from raftstorage.ops.errors import CommandError
+from raftstorage.ops.transfer import resume
+from ZODB.blob import Blob
+from ZODB.FileStorage import FileStorage
+from ZODB.tests.hexstorage import HexStorage
+
+from tests.unit.ops.transfer.files import run_export, run_import
+
+
+@pytest.fixture(autouse=True)
+def full_comparisons(monkeypatch):
+    """Shorten the sampled range, and return a list that gets an item for each full comparison."""
+    monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 2)
+    found, compare = [], resume.compare
+
+    def record(left, right, progress, **options):
+        found.extend([progress] if progress else [])
+        return compare(left, right, progress, **options)
+
+    monkeypatch.setattr(resume, "compare", record)
+    return found
+
+
+@contextmanager
+def opened(where, wrap=lambda storage: storage, **options):
+    storage = (ClientStorage if isinstance(where, str) else FileStorage)(str(where), **options)
+    with closing(ZODB.DB(wrap(storage))) as db:
+        yield db
+
+
+def count(db, names):
+    for name in names:
+        with db.transaction() as connection:
+            connection.root().setdefault(name, PersistentMapping(n=0))["n"] += 1
+
+
+@pytest.mark.parametrize("has_receipt", [True, False])
+def test_a_pack_does_not_hide_that_the_source_was_rolled_back(tmp_path, db_address, has_receipt):
+    with opened(db_address) as db:
+        count(db, "ab")
+    shutil.copytree(tmp_path / "database", tmp_path / "older")
+    with opened(db_address) as db:
+        count(db, "abbb")
+    run_export(file := tmp_path / "Data.fs", db_address)
+    with opened(older := f"embedded:{tmp_path}/older") as db:
+        count(db, "ab" if has_receipt else "b")  # with "a", no record shows the divergence
+        db.pack()
+    if not has_receipt:
+        (tmp_path / "Data.fs.position").write_text("{")
+    before = file.read_bytes()
+    with pytest.raises(CommandError, match="rolled back" if has_receipt else "cannot have removed"):
+        run_export(file, older, same_database=True)
+    assert file.read_bytes() == before
+
+
+def test_an_import_notices_a_file_that_was_rolled_back_and_packed(tmp_path, db_address):
+    with opened(file := tmp_path / "Data.fs") as db:
+        count(db, "ab")
+        older = file.read_bytes()
+        count(db, "abbb")
+    run_import(file, db_address)
+    file.write_bytes(older)
+    with opened(file) as db:
+        count(db, "b")
+        db.pack()
+    with pytest.raises(CommandError, match="not an earlier state"):
+        run_import(file, db_address)
+
+
+@pytest.mark.parametrize("kind", ["path", "uri"])
+def test_copies_stay_incremental_until_the_other_storage_is_packed(tmp_path, db_address, full_comparisons, kind):
+    file = tmp_path / "Data.fs"
+    other = file if kind == "path" else f"file://{file}"
+    for is_packed, expected in ((True, 0), (False, 0), (True, 1), (False, 1)):
+        with opened(file) as db:
+            count(db, "abb")
+            if is_packed:
+                db.pack()
+        run_import(other, db_address)
+        assert len(full_comparisons) == expected
+    with opened(db_address) as db:
+        count(db, "ab")
+        db.pack()
+    assert run_export(other, db_address).copied.transactions == 2
+    assert len(full_comparisons) == (1 if kind == "path" else 2)  # only a receipt survives the cluster's pack
+
+
+@pytest.mark.parametrize("is_export", [True, False])
+def test_an_object_that_only_the_target_has_collected_must_not_return(tmp_path, db_address, is_export):
+    file = tmp_path / "Data.fs"
+    source, target, run = (db_address, file, run_export) if is_export else (file, db_address, run_import)
+    with opened(source) as db:
+        count(db, "ba")
+        with db.transaction() as connection:
+            del connection.root()["a"]
+        count(db, "bbb")
+    run(file, db_address)
+    with opened(target) as db:
+        db.pack()
+    with opened(source) as db:
+        db.undo(db.undoInfo(3, 4)[0]["id"])
+        transaction.commit()
+    with pytest.raises(CommandError, match=r"refers to it\. Nothing was written"):
+        run(file, db_address)
+
+
+@pytest.mark.parametrize("wrap", [lambda storage: storage, HexStorage])
+def test_every_export_checks_the_blobs_of_earlier_runs(tmp_path, db_address, wrap):
+    with opened(db_address, wrap, blob_dir=str(tmp_path / "cache")) as db:
+        with db.transaction() as connection:
+            connection.root()["blob"] = Blob(b"data")
+        count(db, "aaa")
+    run_export(file := tmp_path / "Data.fs", db_address, blob_dir=tmp_path / "blobs")
+    for wrong in (tmp_path / "mistyped", None):
+        with pytest.raises(CommandError, match=r"is missing in .* --blob-dir"):
+            run_export(file, db_address, blob_dir=wrong)
+    assert not run_export(file, db_address, blob_dir=tmp_path / "blobs").notes
+
+
+def test_an_import_remembers_the_blobs_that_it_did_not_find(tmp_path, db_address, full_comparisons):
+    with opened(file := tmp_path / "Data.fs", blob_dir=str(tmp_path / "blobs")) as db:
+        with db.transaction() as connection:
+            connection.root()["blob"] = Blob(b"data")
+        count(db, "aaa")
+    (wrong := tmp_path / "wrong").mkdir()
+    assert run_import(file, db_address, blob_dir=wrong).problems
+    assert "missing 1 blob file" in run_import(file, db_address, blob_dir=wrong).notes[0]
+    with pytest.raises(CommandError, match="import into an empty database"):
+        run_import(file, db_address, blob_dir=tmp_path / "blobs")
+    assert not full_comparisons
