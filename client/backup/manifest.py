@@ -134,6 +134,7 @@ class Manifest:
         name: The database's name, if the backup is part of a backup set. Empty for the name "1".
         recorded: The backup's position in the epoch history of its source, as of the latest run that proved it.
             Older releases drop this field.
+        keeps_garbage: Whether the database has the keep-garbage mark. None if an older release wrote the manifest.
     """
 
     backup: str
@@ -149,6 +150,7 @@ class Manifest:
     promoted: int = 0
     name: str = ""
     recorded: Position = NO_POSITION
+    keeps_garbage: bool | None = None
 
     @property
     def last(self) -> bytes:

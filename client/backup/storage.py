@@ -74,6 +74,11 @@ def open_backup(uri: str) -> BackupStorage:
     return BackupStorage(location, **options)
 
 
+def get_archive(storage: BackupStorage) -> Archive:
+    """Return the backup that a storage reads. This is for the command line, and not part of the storage's API."""
+    return storage._archive
+
+
 @zope.interface.implementer(interfaces.IStorage, interfaces.IStorageIteration, interfaces.IBlobStorage)
 class BackupStorage:
     """A read-only ZODB storage that shows a backed-up database at one point in time.
@@ -147,7 +152,7 @@ class BackupStorage:
 
         Returns:
             The record, its tid, and the tid of the next revision (None for the latest). Returns None instead if
-            the object was created at or after `tid`.
+            the object was created at or after `tid`, or if a pack or prune may have removed the revision.
 
         Raises:
             POSKeyError: The object is not in the backup, or had been deleted by then.
@@ -162,7 +167,12 @@ class BackupStorage:
             data = segment.load(entry).data
             if data is None:
                 raise POSException.POSKeyError(oid)
-            return data, entry.tid, self._next_tid(oid, entry.tid)
+            following = self._next_tid(oid, entry.tid)
+            if following and any(
+                next_tid(part.after) < tid <= following <= part.whole_from for part in self._parts
+            ):
+                return None
+            return data, entry.tid, following
 
     def _next_tid(self, oid: bytes, tid: bytes) -> bytes | None:
         """Return the tid of the object's next revision after `tid`, or None if there is none."""

@@ -147,7 +147,8 @@ class BlobDirectory:
         if recorded not in earlier_timelines:
             raise WrongCluster(
                 f"the blob directory {marker.parent} holds blobs of timeline {recorded}, but the "
-                f"database is on timeline {timeline}: use an empty directory"
+                f"database is on timeline {timeline}: use an empty directory. Keep this directory "
+                "if a FileStorage or another client shares it"
             )
         _replace_marker(marker, timeline, self._staging)
 

@@ -17,7 +17,7 @@ from typing import IO, Any, NamedTuple
 from raftstorage.client.backup.manifest import Archive, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from raftstorage.client.cluster.embedded import EmbeddedCluster
 from raftstorage.client.errors import RequestRefused
@@ -25,6 +25,7 @@ from raftstorage.client.locks import FileLock
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.zodb import TransactionRecord
+from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
@@ -78,7 +79,10 @@ def restore_transactions(
     source = _Source(archive, archive.manifest.restore_chain(point), point, after)
     progress = on_progress and (lambda count, done: on_progress(count, done + source.blob_bytes))
     with zodb_errors():
+        needs_root_mark = has_backup_mark(archive) and not gc_marker.store_mark(target)
         restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
+        if needs_root_mark and target.read_point() != Z64:  # older nodes hold the mark only in the root
+            gc_marker.mark(target)
         skip_issued_oids(archive, target)
 
 

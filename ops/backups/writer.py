@@ -21,6 +21,7 @@ from raftstorage.client.backup.manifest import (
 )
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.transaction_reader import TransactionReader
@@ -90,18 +91,29 @@ def back_up(
     done = Progress(archive.manifest.last)
     run = _Run(archive, cluster, source.last_tid)
     run.on_bytes, run.position = on_bytes, source.position
+    run.keeps_garbage = _read_mark(archive.manifest, cluster)
     with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
         run.pool = pool
         while done.last < source.last_tid:
             done = run.publish_next_segment(done, source)
             on_segment(done)
     if not run.segments:
-        archive.publish(lambda old: _refresh_idle(old, cluster, source))
+        archive.publish(lambda old: _refresh_idle(old, cluster, source, run.keeps_garbage))
     source.require_unfenced()
     return done._replace(stale=source.describe_lag())
 
 
-def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState) -> Manifest | None:
+def _read_mark(manifest: Manifest, cluster: Cluster) -> bool:
+    """Return whether the database has the keep-garbage mark.
+
+    The root's history is searched only once. Later runs see the transaction in which an older client marks it.
+    """
+    if manifest.keeps_garbage is None:
+        return gc_marker.is_or_was_marked(cluster)
+    return manifest.keeps_garbage or gc_marker.has_mark(cluster)
+
+
+def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, keeps_garbage: bool) -> Manifest | None:
     """Return the manifest to publish after a run that found nothing new, or None if `old` is recent enough.
 
     The manifest's `checked` time can move backwards. This corrects a time that came from a wrong clock or was
@@ -110,12 +122,16 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState) -> Manif
     if old.last > source.last_tid or is_superseded(old, cluster):
         return None
     new = _record_source(old, cluster, source.complete_at)
-    new = replace(new, recorded=_next_position(old, source.position, old.last))
+    new = replace(
+        new,
+        recorded=_next_position(old, source.position, old.last),
+        keeps_garbage=old.keeps_garbage or keeps_garbage,
+    )
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
     )
     is_same = (old.history, old.promoted, old.recorded) == (new.history, new.promoted, new.recorded)
-    return None if is_recent and is_same else new
+    return None if is_recent and is_same and old.keeps_garbage == new.keeps_garbage else new
 
 
 def _next_position(old: Manifest, source: Position, last: bytes, pack_steps: int = 0) -> Position:
@@ -237,6 +253,7 @@ class _Run:
         self.packs = _last_pack_number(archive.manifest, cluster)
         self._uploaded: set[bytes] = set()  # digests of the blobs stored for the current segment
         self.segments = 0
+        self.keeps_garbage = False
         self.pool: ThreadPoolExecutor
         self.on_bytes: Callable[[int], object] = lambda _: None
 
@@ -264,6 +281,9 @@ class _Run:
                         tid = each.tid
                         transactions += 1
                         status = each.status.decode("latin-1") or " "
+                        if status == "p":  # a restore or import may not have recorded its gap as a pack
+                            self._packed = max(self._packed, tid)
+                        self.keeps_garbage |= each.description == gc_marker.DESCRIPTION
                         writer.add_transaction(
                             TransactionHeader(tid, status, each.user, each.description, each.extension)
                         )
@@ -307,6 +327,7 @@ class _Run:
                 parts=[*old.parts, part],
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
+                keeps_garbage=old.keeps_garbage or self.keeps_garbage,
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

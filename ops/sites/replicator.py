@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 
-from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
@@ -190,6 +190,8 @@ class Replicator:
         should_report = refresh or time.monotonic() - self._reported_at >= REPORT_INTERVAL_SECONDS
         position, complete = self._source.read_point(refresh=should_report)
         self._advance_position(position)
+        if should_report and self._source.keeps_garbage():
+            gc_marker.store_mark(self._target)
         point = position.last_tid
         found = takewhile(  # a later transaction would be beyond the position that the target has
             lambda each: not isinstance(each, TransactionRecord) or each.tid <= point,

@@ -18,7 +18,7 @@ from typing import IO, Any
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import Item, PackEvent
 from raftstorage.client.backup.stores import Store, Unavailable
-from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.admin import (
     SiteRoleRefused,
     get_clock_and_site_role,
@@ -127,6 +127,10 @@ class Source(ABC):
         """
 
     @abstractmethod
+    def keeps_garbage(self) -> bool:
+        """Return whether the source has the keep-garbage mark outside its transactions."""
+
+    @abstractmethod
     def read_position(self) -> Position:
         """Return a position that includes everything that `events` has yielded so far."""
 
@@ -232,6 +236,9 @@ class ClusterSource(Source):
 
     def is_new_source(self, role: pb.Standing) -> bool:
         return role.history not in ("", self.cluster.history, *self.cluster.site.timeline_ids)
+
+    def keeps_garbage(self) -> bool:
+        return gc_marker.has_mark(self.cluster)
 
     def is_primary(self) -> bool:
         return self.cluster.site.accepts_writes
@@ -385,6 +392,9 @@ class BackupSource(Source):
                     last = each.tid
                     yield each
             done = part.last
+
+    def keeps_garbage(self) -> bool:
+        return bool(self._open_archive().manifest.keeps_garbage)
 
     def _next_part(self, last: bytes) -> SegmentInfo:
         """Return the segment to read after `last`. If several overlap, prefer full history, then small size."""

@@ -16,6 +16,8 @@ from typing import Any
 from BTrees.QQBTree import QQBTree
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.multidb import LIST_REFERENCE_OPCODES
+from raftstorage.ops.backups.backup_set import is_backup_set
+from raftstorage.ops.backups.restore import skip_issued_oids
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.progress import ProgressBars
@@ -26,7 +28,15 @@ from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
 from .compare import Counts, DatabasesDiffer, Side, compare
-from .endpoints import ClusterEndpoint, Endpoint, Target, TransactionProxy, last_records, truncate_metadata
+from .endpoints import (
+    BackupEndpoint,
+    ClusterEndpoint,
+    Endpoint,
+    Target,
+    TransactionProxy,
+    last_records,
+    truncate_metadata,
+)
 from .receipt import Receipt, RevisionId
 from .resume import ResumeCheck
 
@@ -181,6 +191,13 @@ def copy(
             target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, bars, current_only)
+    if isinstance(source, BackupEndpoint):
+        skip_issued_oids(source.archive, target.storage.cluster)
+        if is_backup_set(source.archive.store):
+            outcome.notes.append(
+                f"{source.name} holds several databases, and only the default database was copied. For another "
+                "database, use `raftstorage restore --storage NAME`"
+            )
     _save_receipt(target if cluster is source else source, position, cluster.position(), outcome)
     return outcome
 

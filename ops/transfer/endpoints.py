@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.client.backup.storage import SCHEME, open_backup
+from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.connect import open_or_connect
@@ -29,6 +29,7 @@ from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.tpc import as_bytes, extension_bytes
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import read_position
+from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto.epochs import NO_POSITION, Position
@@ -243,6 +244,17 @@ class FileEndpoint(Endpoint):
             raise POSKeyError(oid) from None
 
 
+class BackupEndpoint(Endpoint):
+    """A backup at one point in time as a source."""
+
+    def __init__(self, uri: str) -> None:
+        super().__init__(uri, open_backup(uri))
+        self.archive = get_archive(self.storage)
+
+    def keeps_garbage(self) -> bool:
+        return has_backup_mark(self.archive)
+
+
 class Target(Endpoint):
     """An endpoint to which transactions are written."""
 
@@ -381,7 +393,7 @@ def open_source(text: str, blob_dir: Path | None = None) -> Endpoint:
     """Open the source that `text` names. Raises CommandError if it is missing or cannot be iterated."""
     path = Path(text)
     if text.startswith(SCHEME):
-        return Endpoint(text, open_backup(text))
+        return BackupEndpoint(text)
     if _is_uri(text):
         return _require_iterable(Endpoint(text, _open_uri(text)))
     if not path.is_file():

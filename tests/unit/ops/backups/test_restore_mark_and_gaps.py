@@ -1,0 +1,111 @@
+"""Copies of a database keep its keep-garbage mark, and know which history they lack."""
+
+from __future__ import annotations
+
+from contextlib import closing, nullcontext
+from dataclasses import replace
+
+import pytest
+from raftstorage.client import ClientStorage
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.storage import BackupStorage
+from raftstorage.client.cluster import admin, gc_marker
+from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.cluster_restore import restore_database
+from raftstorage.ops.backups.writer import back_up
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import BackupSource
+from raftstorage.proto.tids import Z64, next_tid
+
+from tests.unit.ops.transfer.files import run_export, run_import
+
+
+@pytest.fixture
+def db(tmp_path):
+    with open_database(f"embedded:{tmp_path}/source") as db:
+        yield db
+
+
+@pytest.fixture
+def archive(tmp_path):
+    return Archive(open_store(f"{tmp_path}/backup"))
+
+
+@pytest.fixture
+def target(tmp_path):
+    with closing(ClientStorage(f"embedded:{tmp_path}/target")) as storage:
+        yield storage
+
+
+def change(db):
+    with db.transaction() as connection:
+        connection.root["count"] = connection.root().get("count", 0) + 1
+    return db.storage.lastTransaction()
+
+
+def restore(archive, point, target):
+    restore_database(RestorePoint(name="1", archive=archive, point=point), target.cluster, lambda _: nullcontext())
+
+
+@pytest.mark.parametrize("how", ["not at all", "state", "older client", "older job", "undone"])
+def test_a_restore_takes_the_latest_mark(db, archive, target, how):
+    cluster, before = db.storage.cluster, change(db)
+    back_up(archive, cluster)
+    if how == "state":
+        gc_marker.store_mark(cluster)
+    elif how != "not at all":
+        gc_marker._mark_root(cluster)
+    if how == "undone":
+        db.undo(db.storage.lastTransaction())
+    back_up(archive, cluster)
+    if how == "older job":
+        archive.publish(lambda old: replace(old, keeps_garbage=None))
+    restore(archive, before, target)
+    assert gc_marker.has_mark(target.cluster) == (how != "not at all")
+    assert target.lastTransaction() == before
+
+
+@pytest.mark.parametrize("through_backup", [False, True])
+def test_a_secondary_site_copies_the_mark(db, archive, target, through_backup):
+    gc_marker.store_mark(db.storage.cluster)
+    back_up(archive, db.storage.cluster)
+    source = BackupSource(archive.store) if through_backup else db.storage.cluster
+    replicator = Replicator(source, target.cluster, "backup:there" if through_backup else "127.0.0.1:1")
+    replicator.begin()
+    replicator.catch_up(refresh=True)
+    assert gc_marker.has_mark(target.cluster)
+
+
+def test_an_import_copies_the_mark_and_an_export_reports_it(db, archive, tmp_path):
+    gc_marker.store_mark(db.storage.cluster)
+    back_up(archive, db.storage.cluster)
+    run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
+    assert "pack-gc false" in run_export(tmp_path / "Data.fs", address, current_only=True).notes[0]
+
+
+def test_an_import_from_a_backup_does_not_reissue_oids(db, archive, tmp_path):
+    back_up(archive, db.storage.cluster)
+    run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
+    with closing(ClientStorage(address)) as storage:
+        assert storage.new_oid() > db.storage.new_oid()
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_a_gap_survives_a_restore_and_the_next_backup(db, archive, target, tmp_path, monkeypatch, is_recorded):
+    """An older release did not record the gap, and a running restore has not recorded it yet."""
+    back_up(archive, db.storage.cluster)
+    lost, last = change(db), change(db)
+    db.pack()
+    back_up(archive, db.storage.cluster)
+    with closing(BackupStorage(archive.store.name)) as backup:
+        assert backup.loadBefore(Z64, next_tid(lost)) is None
+    if not is_recorded:
+        monkeypatch.setattr(admin, "record_gap", lambda *_: None)
+    for _ in range(2):  # a repeated restore accepts its own pack
+        restore(archive, last, target)
+    assert (target.lastPack() == last) == is_recorded
+    back_up(again := Archive(open_store(f"{tmp_path}/again")), target.cluster)
+    with pytest.raises(NoSuchMoment):
+        again.manifest.restore_chain(lost)
