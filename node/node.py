@@ -21,6 +21,7 @@ from raftstorage.node.datadir.disk_space import (
 )
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 from raftstorage.node.datadir.startup import open_durable_state, skip_terms
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.membership.bootstrap import check_member_list, resolve_identity
@@ -480,12 +481,12 @@ class Node:
         problems += filter(None, (self.disk.problem(), self._installer.problem(), tier_problem))
         if (seconds := self._recorder.sync_seconds()) > SLOW_DISK_SECONDS:
             what = f"the disk takes {seconds:.1f} s for a log write"
-            problems.append(f"{what}: check for other load on the disk and for hardware faults")
+            problems.append(format_problem(what, "check for other load on the disk and for hardware faults"))
         driver = self.driver
         if driver.was_removed:
-            problems.append("this node was removed from the cluster: stop its process")
+            problems.append(format_problem("this node was removed from the cluster", "stop its process"))
         if driver.is_disk_stalled:
-            problems.append("disk writes are not completing: check the disk")
+            problems.append(format_problem("disk writes are not completing", "check the disk"))
         return problems
 
     def _bind(self) -> None:

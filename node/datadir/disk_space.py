@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstorage.node.datadir.identity import NodeDirectory
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.raft.quorum import is_vote_lost
 from raftstorage.node.wal.files import SYSTEM
 
@@ -255,20 +256,20 @@ class DiskWatcher:
     def problem(self) -> str:
         """Return a description of the disk space problem for the operator, or an empty string if there is none."""
         if self._measure_error:
-            return f"cannot measure free disk space: {self._measure_error}"
+            return format_problem(f"cannot measure free disk space ({self._measure_error})", "check the disk")
         if self.gauge.level is SpaceLevel.AMPLE:
             nodes = ", ".join(map(str, self._blocking_full_voters()))
-            return nodes and (
-                "writes are rejected because no majority of voters has disk space: the disk of node "
-                f"{nodes} is nearly full; free up space there, or enlarge the disk"
+            return nodes and format_problem(
+                "writes are rejected because no majority of voters has disk space",
+                f"free up space on the disk of node {nodes}, or enlarge that disk",
             )
         gauge = self.gauge
         free, reserve, taken = gauge.space.free, gauge.reserve, gauge.pending_bytes
         pending = f" ({taken / MIB:,.0f} MiB of that is needed for buffered writes)" if taken >= MIB else ""
-        return (
-            f"the disk is nearly full: {free / MIB:,.0f} MiB are free{pending}, and the reserve is "
-            f"{reserve / MIB:,.0f} MiB. Writes are rejected while this node is the leader: free up "
-            "space, or enlarge the disk"
+        return format_problem(
+            f"the disk is nearly full. {free / MIB:,.0f} MiB are free{pending}, and the reserve is "
+            f"{reserve / MIB:,.0f} MiB. Writes are rejected while this node is the leader",
+            "free up space, or enlarge the disk",
         )
 
     def set_initial_usage(self, space: DiskUsage) -> None:

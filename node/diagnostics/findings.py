@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,7 @@ from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 from raftstorage.proto.util.text import format_count
 
+from .problems import split_problem
 from .status import (
     SHORT_ID_LENGTH,
     NodeStatus,
@@ -73,6 +75,8 @@ _UNREACHABLE_ERRORS = (
     "did not say hello",
     "ended the stream",
 )
+#: Matches the problem that a node reports when it fails to connect to a peer's address.
+_DIAL_PROBLEM = re.compile(r"(\S+:\d+): (.+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +84,8 @@ class Finding:
     """A problem and the advice for it.
 
     Attributes:
+        text: A short statement of what is wrong.
+        advice: What to do, in whole sentences. A command that the user can copy comes last.
         grave: Commits are impossible, or one more failure would stop them.
         advisory: The problem is no fault of the cluster, and so does not make it degraded.
     """
@@ -90,7 +96,7 @@ class Finding:
     advisory: bool = False
 
     def __str__(self) -> str:
-        return f"{self.text}: {self.advice}"
+        return f"{self.text}\n  -> {self.advice}"
 
 
 Health = Literal["healthy", "degraded", "unavailable"]
@@ -128,9 +134,11 @@ def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             continue
         replies = [node.reply for nodes in ours.values() for node in nodes if node.reply is not None]
         given_up = [name for name in ours if any(name in reply.given_up for reply in replies)]
-        where = "; ".join(f"timeline {name} at {', '.join(n.name for n in nodes)}" for name, nodes in ours.items())
+        where = " and ".join(
+            f"timeline {name} at {', '.join(n.name for n in nodes)}" for name, nodes in ours.items()
+        )
         which = (
-            f"timeline {' and '.join(given_up)} was abandoned when another node was recovered: stop its "
+            f"timeline {' and '.join(given_up)} was abandoned when another node was recovered, so stop its "
             "nodes (or, if the recovery was a mistake, stop the recovered node before restarting any "
             "other node)"
             if given_up
@@ -148,7 +156,7 @@ def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             yield Finding(
                 f"{here} is the leader of a cluster that excludes {there}, which is also a leader, and "
                 "applications may use either",
-                f"{here} was rolled back to an older copy: check which database has your data, stop the "
+                f"{here} was rolled back to an older copy. Check which database has your data, stop the "
                 "nodes of the other, and keep their directories until you are sure that no data is "
                 "missing",
                 grave=True,
@@ -164,7 +172,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         if any(map(_is_waiting_to_join, statuses)):
             yield Finding(
                 "there is no cluster yet",
-                "start the other nodes; each node's log lists the nodes that it is waiting for",
+                "start the other nodes. Each node's log lists the nodes that it is waiting for",
                 grave=True,
             )
             return
@@ -174,7 +182,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     elif (leader is None or leader.reply is None) and (known := _reported_leader_id(answered)):
         yield Finding(
             f"node {known} is the leader according to its followers, but does not respond to this machine",
-            "start it if it is down; otherwise check the network between it and this machine",
+            "start it if it is down. Otherwise check the network between it and this machine",
             grave=True,
         )
     elif leader is None or leader.reply is None:
@@ -183,13 +191,13 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         start, first = "start the voters that are down", answered[0].name
         if len(_find_moved_nodes(answered)) >= needed:
             start = f"if their addresses have changed, restart all nodes except {first} with --join {first}"
-        advice = f"{needed} of {voters} voters must run and reach each other; {start}"
+        advice = f"{needed} of {voters} voters must run and reach each other, so {start}"
         if sum(_count_connected_voters(status.reply) >= needed for status in answered) >= needed:
             advice = (
-                "enough voters are connected to elect a leader within seconds; if they do not, check their logs"
+                "enough voters are connected to elect a leader within seconds. If they do not, check their logs"
             )
         yield Finding(
-            "no leader, so nothing can be committed; running nodes still serve reads",
+            "no leader, so nothing can be committed. Running nodes still serve reads",
             advice,
             grave=True,
         )
@@ -218,12 +226,22 @@ def _report_unreachable(status: NodeStatus, *, is_connected: bool) -> Finding:
     if status.denied:
         advice = _tls_advice(status)
     elif _is_waiting_to_join(status):
-        return Finding(f"{status.name} is in no cluster yet", "its log lists the nodes that it is waiting for")
+        return Finding(
+            f"{status.name} is in no cluster yet", "start the nodes that its log says it is waiting for"
+        )
     elif DNS_ERROR in status.error:
         advice = "correct the address, or add the name to DNS"
     elif is_connected and not status.has_exited:
         advice = "the leader can reach it, so check the network between it and this machine"
     return Finding(text, advice)
+
+
+def _report_problem(node: str, problem: str) -> Finding:
+    """Report a problem in the words of the node that has it."""
+    statement, advice = split_problem(problem)
+    if dialled := _DIAL_PROBLEM.fullmatch(statement):
+        statement = f"cannot connect to {dialled[1]} ({dialled[2]})"
+    return Finding(f"{node}: {statement}", advice or f"check the log of {node}")
 
 
 def _is_down(status: NodeStatus, peer: pb.PeerStatus) -> bool:
@@ -291,18 +309,19 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             if not counts:
                 more = ""
             elif spare > 0:
-                more = f"; the cluster can lose {format_count(spare, 'more voter')}"
+                more = f". The cluster can lose {format_count(spare, 'more voter')}"
             else:
-                more = "; commits stop if another voter fails"
+                more = ". Commits stop if another voter fails"
             yield Finding(
                 f"{name}{silent} is not connected to the leader{missed}{more}",
-                "start it, or check its log; if its disk is lost, start it with an empty directory and "
-                f"--join; to remove it permanently: raftstorage member remove {peer.node_id}",
+                "start it, or check its log. If its disk is lost, start it with an empty directory and "
+                f"--join. To remove it permanently: raftstorage member remove {peer.node_id}",
                 grave=counts and spare <= 0,
             )
         elif peer.state == "snapshot":
             yield Finding(
-                f"{name} is being sent a snapshot", "wait; the entries that it is missing are no longer in the log"
+                f"{name} is being sent a snapshot",
+                "wait, because the entries that it is missing are no longer in the log",
             )
         elif peer.lag_seconds > MAX_LAG_SECONDS or peer.lag_entries > MAX_LAG_ENTRIES:
             yield Finding(
@@ -311,12 +330,12 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 "check its disk, CPU and network",
             )
         if peer.problem and not (is_down and any(each in peer.problem for each in _UNREACHABLE_ERRORS)):
-            yield Finding(f"{name}: {peer.problem}", "see its log")
+            yield _report_problem(name, peer.problem)
     yield from _check_removed_nodes(reply, statuses)
     if reply.joint:
         yield Finding(
             "a membership change is in progress",
-            "wait; it completes when a majority of both the old and the new voters has it",
+            "wait until a majority of both the old and the new voters has it",
         )
 
 
@@ -336,7 +355,7 @@ def _check_removed_nodes(leader: pb.StatusReply, statuses: Sequence[NodeStatus])
         if {peer.node_id for peer in reply.peers} != members:
             yield Finding(
                 f"node {reply.node_id} at {status.name} is running, but is no longer a member of the cluster",
-                "stop its process; its data directory can be deleted",
+                "stop its process. Its data directory can be deleted",
             )
 
 
@@ -395,15 +414,14 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         for problem in status.reply.problems:
             if problem.startswith(silent) and any(each in problem for each in _UNREACHABLE_ERRORS):
                 continue  # the peer that it cannot reach is already reported as unreachable
-            text, _, advice = problem.partition(": ")
-            yield Finding(f"node {status.reply.node_id}: {text}", advice or "see its log")
+            yield _report_problem(f"node {status.reply.node_id}", problem)
     clocks = sorted(
         (each.reply.clock, each.name) for each in statuses if each.reply is not None and each.reply.clock
     )
     if clocks and (ahead := clocks[-1][0] - clocks[0][0]) > MAX_CLOCK_SKEW_SECONDS:
         yield Finding(
             f"the clock of {clocks[-1][1]} is {ahead:,.0f} s ahead of the clock of {clocks[0][1]}",
-            "synchronize the clocks, for example with NTP; the leader timestamps transactions, and "
+            "synchronize the clocks, for example with NTP. The leader timestamps transactions, and "
             "timestamps never go backwards",
         )
     yield from _check_certificates(statuses)
@@ -412,7 +430,7 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     if len(versions) > 1:
         yield Finding(
             f"nodes run versions {', '.join(versions)}",
-            "finish the upgrade; new features are enabled once all members support them",
+            "finish the upgrade. New features are enabled once all members support them",
             advisory=True,
         )
 
@@ -428,8 +446,7 @@ def _check_future_timestamp(statuses: Sequence[NodeStatus]) -> Iterator[Finding]
         date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(last))
         yield Finding(
             f"the last transaction has a future timestamp, {date} UTC, because a leader's clock was ahead",
-            "commits continue with later timestamps; until that time, pack without --days, and give "
-            "tids instead of times",
+            "until that time, pack without --days, and give tids instead of times. Commits continue",
             advisory=True,
         )
 
@@ -460,7 +477,7 @@ def _check_contention(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 f"{describe_client(hold.client)} has held {describe_object(hold.oid, hold.class_name)} for "
                 f"{hold.seconds:.0f} s, and {others} for it",
                 f"its transaction has voted but not finished, and the lock expires in {hold.left:.0f} "
-                f"s; to release it now: {end}",
+                f"s. To release it now: {end}",
                 advisory=True,
             )
 
@@ -499,7 +516,7 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding(
             f"the offloader has not finished a pass for {age / 86_400:.1f} days"
             + (f" ({tier.problem})" if tier.problem else ""),
-            "run raftstorage blobs offload; it also protects the blob store against clones of this cluster",
+            "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
         )
     elif tier.problem:
         yield Finding(f"the offloader reports a problem ({tier.problem})", "check the offloader's log")
@@ -520,8 +537,8 @@ def _check_site(
         if is_backup(site):
             site, how = f"the site of {site}", f"raftstorage promote{option} --site HOST:PORT fences that site"
         yield Finding(
-            f"{site} may also accept writes: this cluster was promoted, but could not fence it yet",
-            f"make applications write only to this cluster. {how}; if it will never run again: "
+            f"{site} may also accept writes, because this cluster was promoted, but could not fence it yet",
+            f"make applications write only to this cluster. Running {how}. If it will never run again: "
             f"raftstorage promote{option} --gone",
             grave=True,
         )
@@ -536,10 +553,12 @@ def _check_site(
                 f"{location}, and repeat the changes that you need on the primary site",
             )
     elif found.trouble:
-        yield Finding(f"replication from {found.site} is failing", f"raftstorage follow reports: {found.trouble}")
+        yield Finding(
+            f"replication from {found.site} is failing ({found.trouble})", "check the log of raftstorage follow"
+        )
     elif found.whole_from:
         yield Finding(
-            f"this site cannot serve reads yet: a pack at {found.site} removed transactions that had "
+            f"this site cannot serve reads yet, because a pack at {found.site} removed transactions that had "
             "not been replicated",
             "wait until replication has caught up"
             + (", and find out why it was interrupted for so long" if found.complete else ""),
@@ -565,12 +584,12 @@ def _check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) 
         if each.missing:
             yield Finding(
                 f"{name} is missing from its location",
-                f"mount its disk or put it back; if it was removed on purpose: raftstorage unsubscribe {word}",
+                f"mount its disk or put it back. If it was removed on purpose: raftstorage unsubscribe {word}",
             )
         elif age > MAX_SUBSCRIBER_AGE_SECONDS:
             yield Finding(
                 f"{name} is {age / 86_400:.1f} days old",
-                f"find out why it is not being updated; if it is no longer needed: raftstorage unsubscribe {word}",
+                f"find out why it is not being updated. If it is no longer needed: raftstorage unsubscribe {word}",
             )
         if each.problem:
             yield Finding(
@@ -580,5 +599,5 @@ def _check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) 
         if each.incomplete:
             yield Finding(
                 f"{name} is missing history that a pack removed after it stopped waiting",
-                "bring it up to date; there will be a gap in its history",
+                "bring it up to date. There will be a gap in its history",
             )

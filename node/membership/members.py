@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from raftstorage.node.datadir.identity import new_instance
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.membership import (
     TIMELINE_FEATURE_LEVEL,
@@ -398,10 +399,10 @@ class MembershipManager:
 
 def _describe_rejection(node_id: int, reason: str) -> str:
     if not node_id:
-        return f"the leader cannot update the membership ({reason}): see its log"
-    return (
-        f"cannot record the details that node {node_id} reports ({reason}): give each member its own "
-        "address, and start the conflicting member, or remove it if it is lost"
+        return f"the leader cannot update the membership ({reason})"
+    return format_problem(
+        f"cannot record the details that node {node_id} reports ({reason})",
+        "give each member its own address, and start the conflicting member, or remove it if it is lost",
     )
 
 

@@ -12,6 +12,7 @@ import grpc
 import grpc.aio
 from raftstorage.node.datadir.clone_detection import CloneDetector
 from raftstorage.node.datadir.identity import NodeIdentity
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.options import OptionError, split_address
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.versions import Versions, negotiate_version
@@ -195,9 +196,8 @@ class Handshaker:
         )
         self.check_instance(info, live)
         if not self._clone_detector.accept(info.instance, hello.starts):
-            reason = (
-                f"node {peer} started from a copy of its directory, and another copy has run since: "
-                f"{self._advice()}"
+            reason = format_problem(
+                f"node {peer} started from a copy of its directory, and another copy has run since", self._advice()
             )
             raise HelloRefused(RefusalKind.COPY, reason, peer)
         return info
@@ -216,16 +216,16 @@ class Handshaker:
         if theirs in mine.past and hello.instance and self._known_instance(peer) == hello.instance:
             return
         if theirs in mine.given_up:
-            reason = (
+            reason = format_problem(
                 f"node {peer} is on timeline {theirs!r}, but the cluster was recovered without it as "
-                f"timeline {mine.history!r}: {self._advice()}. Keep its old directory until you are "
-                "sure that the data is not needed"
+                f"timeline {mine.history!r}",
+                f"{self._advice()}. Keep its old directory until you are sure that the data is not needed",
             )
         elif hello.history:
-            reason = (
+            reason = format_problem(
                 f"node {peer} is on timeline {theirs[:64]!r}, but node {self._identity.node_id} is on "
-                f"{mine.history!r}: two databases have the same cluster id. Keep both directories, and "
-                "check which one has your data"
+                f"{mine.history!r}, so two databases have the same cluster id",
+                "keep both directories, and check which one has your data",
             )
         else:
             return
@@ -249,7 +249,7 @@ class Handshaker:
             )
         else:
             return
-        reason = f"{what}: it lost its disk, or two nodes have the same id; {self._advice()}"
+        reason = format_problem(f"{what}, so it lost its disk, or two nodes have the same id", self._advice())
         raise HelloRefused(RefusalKind.INSTANCE, reason, node)
 
     def _advice(self) -> str:

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.kv import KeyValueStore
 from raftstorage.node.engine.rocksdb import RocksStore
@@ -137,7 +138,9 @@ class SnapshotInstaller:
         self._failed_from = node_id
         self._backoff = min(maximum, 2 * self._backoff or initial)
         self._retry_at = self._clock() + self._backoff
-        self._problem = f"it needs a snapshot but cannot get one from node {node_id}: {advice} ({error})"
+        self._problem = format_problem(
+            f"it needs a snapshot but cannot get one from node {node_id} ({error})", advice
+        )
         log.warning("could not get a snapshot from node %d, retrying in %g s: %s", node_id, self._backoff, error)
 
     async def _install(self, fetched: FetchedSnapshot) -> Exception | None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from grpc_health.v1 import health_pb2_grpc
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.options import NodeOptions, split_address
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
@@ -119,20 +120,22 @@ class Security:
         """Return the current security problems for `raftstorage status`, one line each."""
         found = [EXPOSED_PORT_WARNING] if self._is_exposed else []
         if self.access is not None and self.access.material.problem:
-            found.append(f"cannot load the new certificate: {self.access.material.problem}")
+            found.append(_describe_unloadable("certificate", self.access.material.problem))
         elif self.files is not None and (reason := diagnose_own_certificate(self.files, as_server=True)):
-            found.append(f"nodes and clients will reject this node's certificate: {reason}")
+            statement = f"nodes and clients will reject this node's certificate ({reason})"
+            found.append(format_problem(statement, "issue a new certificate for the node"))
         self._tokens.reload()  # otherwise the file is only reloaded for callers with a token
         if self._tokens.problem:
-            found.append(f"cannot load the new tokens: {self._tokens.problem}")
+            found.append(_describe_unloadable("tokens", self._tokens.problem))
         if self._revoked is not None:
             self._revoked.reload()
             if self._revoked.problem:
-                found.append(f"cannot load the new revocation list: {self._revoked.problem}")
+                found.append(_describe_unloadable("revocation list", self._revoked.problem))
         if plain := self._authorizer.plaintext_calls:
             shown = [f"{kind} at {host}" for kind, host in sorted(plain)]
             more = f" and {len(shown) - MAX_SHOWN_CALLERS} more" if len(shown) > MAX_SHOWN_CALLERS else ""
-            found.append(f"still connected without TLS: {', '.join(shown[:MAX_SHOWN_CALLERS])}{more}")
+            statement = f"still connected without TLS ({', '.join(shown[:MAX_SHOWN_CALLERS])}{more})"
+            found.append(format_problem(statement, "restart these callers with TLS before you remove --insecure"))
         return found
 
 
@@ -140,10 +143,14 @@ class Security:
 SECURITY: ContextVar[Security] = ContextVar("raftstorage-security", default=Security())  # noqa: B039 - never changed
 
 
-EXPOSED_PORT_WARNING = (
-    "anyone who can reach this node's port can read and change all data: use --tls, or --insecure if "
-    "this is intended (see docs/operations/security.md)"
+EXPOSED_PORT_WARNING = format_problem(
+    "anyone who can reach this node's port can read and change all data",
+    "use --tls, or --insecure if this is intended (see docs/operations/security.md)",
 )
+
+
+def _describe_unloadable(what: str, cause: str) -> str:
+    return format_problem(f"cannot load the new {what} ({cause})", "correct the file, which the node then reloads")
 
 
 def _server_context(access: Access) -> ContextReloader:

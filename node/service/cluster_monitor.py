@@ -14,6 +14,7 @@ from itertools import chain
 import grpc
 import grpc.aio
 from raftstorage.node.diagnostics.overview import build_overview
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.proto import admin_pb2 as pb
@@ -159,7 +160,9 @@ def _redact(status: NodeStatus) -> NodeStatus:
     for name in ("history", "past", "given_up", "problems"):
         reply.ClearField(name)
     if status.reply.problems:
-        reply.problems.append("this node reports a problem; run `raftstorage status` for details")
+        reply.problems.append(
+            format_problem("this node reports a problem", "run `raftstorage status` for details")
+        )
     for peer in reply.peers:
         peer.address = peer.problem = ""
     for hold in reply.holds:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.replica.admission import Amount
 from raftstorage.proto.stores.interface import Missing, Store, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
@@ -292,8 +293,8 @@ class TierReader:
         if not has_offloaded_blobs:
             return ""
         if not self.location:
-            return "this node cannot serve offloaded blobs: start it with --blob-store"
-        return self.error and f"{self.error}. Check the store, and this node's credentials for it"
+            return format_problem("this node cannot serve offloaded blobs", "start it with --blob-store")
+        return self.error and format_problem(self.error, "check the store, and this node's credentials for it")
 
     async def probe_forever(self, has_offloaded_blobs: Callable[[], bool]) -> None:
         """Keep `error` current while no client reads from the store, until cancelled."""

@@ -22,6 +22,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import AccessDenied, ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.direct import DirectStream
+from raftstorage.node.diagnostics.problems import split_problem
 from raftstorage.ops.admin.status import StatusClient
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import free_ports
@@ -411,7 +412,9 @@ def test_a_cluster_switches_to_tls_while_serving(tmp_path: Path, wait_for: Calla
         def tells_only_of_the_client() -> bool:
             (status, *_) = client.query(SECONDS)
             assert status.reply is not None
-            return list(status.reply.problems) == ["still connected without TLS: client at 127.0.0.1"]
+            return [split_problem(each)[0] for each in status.reply.problems] == [
+                "still connected without TLS (client at 127.0.0.1)"
+            ]
 
         wait_for(tells_only_of_the_client, "the node to reach its peers again, and to name the client")
     plain.end()

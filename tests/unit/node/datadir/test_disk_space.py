@@ -208,7 +208,7 @@ def test_a_leader_does_not_fill_the_disks_of_a_majority(
     world.voter_sets, world.peer_space = led, peer_space
     assert world.watcher.level is SpaceLevel.AMPLE
     assert world.watcher.level_for_writes() is (SpaceLevel.QUORUM_LOW if full else SpaceLevel.AMPLE)
-    assert (f"the disk of node {full} is nearly full" in world.watcher.problem()) == bool(full)
+    assert (f"the disk of node {full}, or enlarge" in world.watcher.problem()) == bool(full)
     world.free = 10
     world.poll()
     assert world.watcher.level_for_writes() is SpaceLevel.CRITICAL, "the leader's own disk must take precedence"
@@ -230,7 +230,10 @@ def test_a_measurement_failure_is_logged_once(caplog: pytest.LogCaptureFixture) 
     with caplog.at_level(logging.WARNING):
         assert world.poll(5) is SpaceLevel.CRITICAL, "the last measured level must stay in effect"
     assert caplog.text.count("stale file handle") == 1
-    assert world.watcher.problem() == "cannot measure free disk space: stale file handle"
+    assert (
+        world.watcher.problem()
+        == "cannot measure free disk space (stale file handle). To fix this, check the disk"
+    )
     world.broken = False
     world.poll()
     assert "free up space" in world.watcher.problem()

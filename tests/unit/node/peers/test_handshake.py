@@ -33,9 +33,10 @@ def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def impostor_text(node: int, address: str) -> str:
     return (
-        f"node {node} connected with a different directory than the one on record for member {node}: "
-        "it lost its disk, or two "
-        "nodes have the same id; let it join as a new member: raftstorage serve --dir NEW --join " + address
+        f"node {node} connected with a different directory than the one on record for member {node}, "
+        "so it lost its disk, or two "
+        "nodes have the same id. To fix this, let it join as a new member: "
+        f"raftstorage serve --dir NEW --join {address}"
     )
 
 

@@ -241,6 +241,8 @@ def test_a_snapshot_that_cannot_be_opened_is_not_refetched_immediately(
         source.outcome = FetchedSnapshot(tmp_path / "db-10-1", 10, 1, Membership.initial([1]).encode())
         await source.heartbeats(4)
         assert [at for at, _ in source.fetches] == [0, 1, 3]
-        assert f": {advice}" in source.installer.problem() and str(failure) in source.installer.problem()
+        assert (
+            f"To fix this, {advice}" in source.installer.problem() and str(failure) in source.installer.problem()
+        )
 
     run(work())
