@@ -50,6 +50,7 @@ nav:
       - Embedded mode: guide/embedded.md
       - Web servers and forking: guide/web-servers.md
       - Using ZODB and Zope: guide/zodb.md
+      - Using Plone: guide/plone.md
       - Testing your application: guide/testing.md
       - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
   - Operations guide:
