@@ -227,12 +227,16 @@ class ClusterPoller:
         leader = leader_of(statuses)
         members = {peer.address: peer for _, peer in _iter_peers(statuses if leader is None else [leader])}
 
+        # If other members respond at their own addresses, a refused connection is no matter of routing.
+        is_routable = any(status.reply is not None and status.address in members for status in statuses)
+
         def matters(status: NodeStatus) -> bool:
             asked_for = status.address in self._given
             if status.reply is not None or (asked_for and self._addresses_are_explicit):
                 return True
             member = members.get(status.address)
-            return member is not None and (asked_for or leader is None or not member.connected)
+            is_refused = is_routable and status.has_exited
+            return member is not None and (asked_for or is_refused or leader is None or not member.connected)
 
         return [status for status in statuses if matters(status)]
 

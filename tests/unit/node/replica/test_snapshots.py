@@ -109,9 +109,8 @@ def test_a_node_without_disk_space_reports_it_and_retries(tmp_path: Path, monkey
                 async with running(pair.learner) as learner:
                     await until(learner._problems, nap)
                     (problem,) = (await status(learner)).problems
-                    assert problem.startswith(
-                        "it needs a snapshot but cannot get one from node 1: free up space on its disk ("
-                    )
+                    assert problem.startswith("it needs a snapshot but cannot get one from node 1 (")
+                    assert problem.endswith("free up space on its disk")
                     begin = time.monotonic()
                     await asyncio.sleep(0.5)  # about 25 heartbeats
                     failed = learner.metrics.registry.get_sample_value(

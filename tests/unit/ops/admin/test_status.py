@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from raftstorage.node.diagnostics.findings import diagnose
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
 from raftstorage.ops.admin import status as status_module
 from raftstorage.ops.admin.status import (
@@ -179,7 +180,7 @@ def test_a_client_that_blocks_others_is_reported() -> None:
     assert found.text == (
         'client "[red]slow" (process 7 on web-1) has held object 0x1 (a.B) for 6 s, and 3 transactions wait for it'
     )
-    assert found.advice.endswith("to release it now: raftstorage clients end 1f1f1f1f")
+    assert found.advice.endswith("To release it now: raftstorage clients end 1f1f1f1f")
 
 
 def test_a_conflict_hot_spot_is_reported_above_both_thresholds() -> None:
@@ -240,7 +241,7 @@ def test_a_dead_node_is_not_reported_again_for_each_peer() -> None:
         status.reply.problems.append(f"{ADDRESSES[3]}: {reason}")
         status.reply.peers[-1].connected = False
     assert [finding.text.partition(" (")[0] for finding in diagnose(statuses)] == [
-        f"node 3 at {ADDRESSES[3]} does not respond and is not connected to the leader; commits stop if "
+        f"node 3 at {ADDRESSES[3]} does not respond and is not connected to the leader. Commits stop if "
         "another voter fails"
     ]
     assert statuses[0].reply is not None
@@ -256,8 +257,9 @@ def test_advice_matches_the_reason_a_node_does_not_respond() -> None:
         replace(dead(2), error="UNAVAILABLE: errors resolving node-9:7441: [...]"),
     )
     assert [str(finding) for finding in diagnose([empty])] == [
-        "there is no cluster yet: start the other nodes; each node's log lists the nodes that it is waiting for",
-        f"{ADDRESSES[1]} is in no cluster yet: its log lists the nodes that it is waiting for",
+        "there is no cluster yet\n  -> start the other nodes. "
+        "Each node's log lists the nodes that it is waiting for",
+        f"{ADDRESSES[1]} is in no cluster yet\n  -> start the nodes that its log says it is waiting for",
     ]
     assert [finding.advice for finding in diagnose([lost])] == [
         "give the nodes' addresses with --addresses",
@@ -271,7 +273,7 @@ def test_a_disconnected_member_is_reported_with_its_lag() -> None:
     peer = statuses[0].reply.peers[-1]
     peer.connected, peer.lag_seconds = False, 83.4
     assert (
-        "not connected to the leader, and is missing the commits of the last 83 s; commits stop if "
+        "not connected to the leader, and is missing the commits of the last 83 s. Commits stop if "
         "another voter fails" in diagnose(statuses)[0].text
     )
 
@@ -325,8 +327,8 @@ def test_two_timelines_are_the_first_finding() -> None:
     found = diagnose([*old, new])
     assert found[0].grave
     assert found[0].text.startswith("2 databases have the same cluster id, and applications may use either")
-    assert f"timeline old at {ADDRESSES[1]}, {ADDRESSES[2]}; timeline new at {ADDRESSES[3]}" in found[0].text
-    assert "timeline old was abandoned when another node was recovered: stop its nodes" in found[0].advice
+    assert f"timeline old at {ADDRESSES[1]}, {ADDRESSES[2]} and timeline new at {ADDRESSES[3]}" in found[0].text
+    assert "timeline old was abandoned when another node was recovered, so stop its nodes" in found[0].advice
     assert "keep their directories" in found[0].advice
     assert "can be deleted" not in " ".join(map(str, found))
     unrelated = with_history(node(3, "leader", 3), "new", alone=True)
@@ -379,10 +381,10 @@ def test_a_removed_node_that_still_runs_is_reported() -> None:
     assert leader.reply is not None
     assert gone.reply is not None
     del leader.reply.peers[1]
-    gone.reply.peers.clear()  # a learner that has not received any entry yet
+    del gone.reply.peers[:]  # a learner that has not received any entry yet
     ((text, is_severe),) = advice(leader, node(2, "follower", 1), gone)
     assert text.startswith(
-        "node 3 at 127.0.0.1:7443 is running, but is no longer a member of the cluster: stop its"
+        "node 3 at 127.0.0.1:7443 is running, but is no longer a member of the cluster\n  -> stop its"
     )
     assert not is_severe
     gone.reply.cluster_id = "other"
@@ -398,9 +400,14 @@ def test_without_a_leader_the_required_voter_count_is_reported() -> None:
 def test_problems_that_a_node_reports_become_findings() -> None:
     leader = node(1, "leader", 1)
     assert leader.reply is not None
-    leader.reply.problems.append("its disk is nearly full: make room")
+    leader.reply.problems.append(format_problem("its disk is nearly full", "make room"))
+    leader.reply.problems.append("db2:7441: handshake failed: wrong version")
     assert advice(leader, node(2, "follower", 1), node(3, "follower", 1)) == [
-        ("node 1: its disk is nearly full: make room", False)
+        ("node 1: its disk is nearly full\n  -> make room", False),
+        (
+            "node 1: cannot connect to db2:7441 (handshake failed: wrong version)\n  -> check the log of node 1",
+            False,
+        ),
     ]
 
 
@@ -501,6 +508,14 @@ def test_members_that_only_the_cluster_reaches_are_not_down(run_status: RunStatu
     status, report = run_status({"127.0.0.1:7441": inside["pod:7442"]})
     assert status == 1
     assert "node 1 is the leader according to its followers" in report["findings"][0]["text"]
+
+
+def test_a_member_that_does_not_listen_at_its_address_is_reported(run_status: RunStatus) -> None:
+    """The member has dialled the leader, so it is connected, but clients cannot reach it."""
+    replies = cluster_of(3, leader=1)
+    del replies[ADDRESSES[3]]
+    status, report = run_status(replies, "--strict", "--addresses", ADDRESSES[1])
+    assert (status, addresses_in(report)) == (1, [7441, 7442, 7443])
 
 
 def test_all_default_addresses_are_listed_if_no_node_responds(run_status: RunStatus) -> None:

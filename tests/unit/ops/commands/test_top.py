@@ -49,7 +49,8 @@ def test_without_a_terminal_it_prints_one_frame(monkeypatch: pytest.MonkeyPatch)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert any(line.startswith("1 10.0.0.1:7441 leader") for line in lines)
     assert any(line.startswith("2 10.0.0.2:7441 no answer") for line in lines)
-    assert "10.0.0.2:7441 does not respond (UNAVAILABLE: refused): start it, or check its log" in lines
+    problem = lines.index("10.0.0.2:7441 does not respond (UNAVAILABLE: refused)")
+    assert lines[problem + 1] == "-> start it, or check its log"
     assert "commits per second over the last 3 s, peak 10" in lines
     assert any(set(line) == {" ", "▄", "█"} for line in text.splitlines())
 
