@@ -144,6 +144,8 @@ def test_no_request_shows_or_changes_another_database(
         "subscribe": {"name": f"{RIVAL} backup", "ends": True},
         "finish": theirs,
         "abort": theirs,
+        "reserve": {"id": bytes(16), "written": [bytes(8)], "wait_ms": 1000},
+        "release": {"id": bytes(16)},
         "part": theirs | {"number": 1},
         "allocate_oids": {"count": 1},
         "blob_chunk": {"upload_id": bytes(16)},
