@@ -9,6 +9,7 @@ from persistent import Persistent
 from raftstorage.client.storage.guards import is_btree_node
 from raftstorage.proto.tids import Z64
 
+from ..zodb.stack import is_called_by_python_btree
 from .btrees import is_tree
 
 
@@ -45,7 +46,8 @@ class ReadSet:
     def add(self, obj: Persistent) -> None:
         """Add a loaded object. For a BTree, add its loaded nodes too, and remember the unloaded nodes."""
         # A BTree that is being modified calls `readCurrent` for each node on the path to the change.
-        if obj._p_status == "sticky":
+        # The C implementation makes the node sticky meanwhile. Only the stack identifies the Python one.
+        if is_tree(obj) and (obj._p_status == "sticky" or is_called_by_python_btree(obj)):
             if obj._p_serial != Z64:
                 self.serials[obj._p_oid] = obj._p_serial
             return

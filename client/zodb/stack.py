@@ -14,6 +14,7 @@ import sys
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
+from itertools import pairwise
 from operator import attrgetter
 from types import FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -147,6 +148,16 @@ def find_changing_containers() -> list[Any]:
         for frame in _frames()
         if frame.f_globals.get("__name__") == "persistent.list" or frame.f_code is UserDict.__ior__.__code__
     ]
+
+
+def is_called_by_python_btree(node: object) -> bool:
+    """Return whether a method of `node`, a pure-Python BTree, is calling `readCurrent` in this thread."""
+    return any(
+        frame.f_code.co_name == "readCurrent"
+        and caller.f_globals.get("__name__") == "BTrees._base"
+        and caller.f_locals.get("self") is node
+        for frame, caller in pairwise(_frames())
+    )
 
 
 # ---- commits ----------------------------------------------------------------------------------------------------
