@@ -17,7 +17,7 @@ import pickle
 import re
 import zlib
 from binascii import unhexlify
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Set
 from typing import NamedTuple
 
 #: `scan` yields after this many opcodes, which take about 1 ms.
@@ -38,6 +38,8 @@ MAX_WRAPPER_LAYERS = 4
 #: positives, and assumes that oids are below 2^48. The pattern starts with a single literal byte, because
 #: searching for either of two bytes is ten times slower.
 OID_PATTERN = re.compile(rb"\x08(?<=[CU]\x08)(\0\0.{6})", re.DOTALL)
+#: Unlike OID_PATTERN, this misses no oid, because its matches may overlap.
+_POSSIBLE_OID = re.compile(rb"\x08(?=(.{8}))", re.DOTALL)
 
 _LIST = object()
 #: A value on the simulated pickle stack. `bytes` is an oid, or a tuple that starts with an oid. `_LIST` is a list,
@@ -55,6 +57,13 @@ def references(data: bytes) -> list[bytes]:
     for _ in scan(data, found):
         pass
     return found
+
+
+def references_among(data: bytes, oids: Set[bytes]) -> list[bytes]:
+    """Return those of `oids` that a binary record refers to. A record that contains none of them is not parsed."""
+    if oids.isdisjoint(_POSSIBLE_OID.findall(data)):
+        return []
+    return [oid for oid in references(data) if oid in oids]
 
 
 def scan(data: bytes, found: list[bytes]) -> Iterator[None]:

@@ -54,7 +54,7 @@ from .index_set import IndexSet
 from .index_trees import Count, CurrentWords, Entries, Members, Uniques, UniquesV2, Words
 from .pending import PendingMembers
 from .query import Query
-from .repair import check, rebuild
+from .repair import check, describe_missing_entries, rebuild
 from .sort_keys import Key, references_in
 from .type_check import require_searchable_type
 from .unique import require_unused, unique_keys_of_new_member
@@ -364,11 +364,19 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
             return True
         if self._pending_members:
             return False
+        if found is None:
+            indexing.register_invalidated()
         index, changed = self._indexes[self._key or ""], indexing.changed_members(self._id)
+
+        def record_key(by_key: dict[Key, dict[int, Any]], obj: Any) -> None:
+            if (member_id := int.from_bytes(obj._p_oid)) in changed:
+                by_key.setdefault(index.indexed_value(state_of(obj)), {})[member_id] = obj
+
         try:
             if found in changed:  # keys are unique, so the result is valid if this member still has the key
                 return bool(index.indexed_value(state_of(changed[found])) == key)
-            return all(index.indexed_value(state_of(member)) != key for member in changed.values())
+            claimants = indexing.watcher.summarize((self._id, self._key), record_key).get(key, {})
+            return all(index.indexed_value(state_of(member)) != key for member in claimants.values())
         except TypeError:  # A changed key may refer to an object that has no id yet.
             return False
 
@@ -696,6 +704,12 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
     def update_indexes(self, changes: Sized[IndexDelta]) -> None:
         """Apply members' changes to the indexes. After NotUnique or StillReferred, nothing has changed."""
         maintenance.update_indexes(self.index_set(), changes)
+
+    def check_member(self, member: Any) -> list[str]:
+        """Return one line for each index that lacks an entry of an object that claims to be a member."""
+        if member._p_serial != Z64 and member not in self:  # the collection was reverted to an earlier state
+            return []
+        return list(describe_missing_entries(self.index_set(), member))
 
     def repair_member(self, member: Any) -> None:
         """Add a member's missing index entries. Raises NotUnique if a unique value belongs to another member."""

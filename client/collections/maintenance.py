@@ -76,6 +76,7 @@ def repair_member(index_set: IndexSet, member: Any) -> None:
     before = entries.get(index_set.collection_id, {})
     after = index_set.collection.indexed_values(member, is_complete=True)
     check_unique(index_set, [(member_id, after)])
+    index_set.jar.indexing.forbid_replay()
     _remove_entries(index_set, member_id, before, after)
     insertions: dict[str, list[Any]] = {name: [] for name in index_set.trees}
     _collect_missing_entries(index_set, member_id, dict.fromkeys(after), after, insertions)

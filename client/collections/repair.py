@@ -39,7 +39,7 @@ def _problems(index_set: IndexSet) -> Iterator[str]:
         yield f"{collection!r} was copied by ZODB: its members are indexed under the oids of another database"
         return
     while members := _next_members(index_set, last):
-        for member_id, member in members:
+        for _, member in members:
             if index_set.collection_id not in entries_of(member):
                 yield (
                     f"{format_object(type(member), member._p_oid)}: has no index state, so its changes are "
@@ -47,15 +47,7 @@ def _problems(index_set: IndexSet) -> Iterator[str]:
                 )
             if problem := describe_unstored(member, index_set.indexes.values()):
                 yield f"{format_object(type(member), member._p_oid)}: {problem}"
-            for name, index in index_set.indexes.items():
-                if index.is_ready:
-                    missing = _missing_values(
-                        index_set.trees[name], member_id, index.indexed_value(collection.attributes(member))
-                    )
-                    if missing:
-                        yield (
-                            f"{format_object(type(member), member._p_oid)}: index {name} is missing {missing[0]!r}"
-                        )
+            yield from describe_missing_entries(index_set, member)
         last = members[-1][0]
         (jar.cache if hasattr(jar, "cache") else jar._cache).minimize()  # ZODB's connection has `_cache`
     for name, tree in index_set.trees.items():
@@ -67,6 +59,16 @@ def _problems(index_set: IndexSet) -> Iterator[str]:
             f"the collection's size counters add up to {len(collection)}, but it has "
             f"{len(index_set.members)} members"
         )
+
+
+def describe_missing_entries(index_set: IndexSet, member: Any) -> Iterator[str]:
+    """Yield one line for each ready index that lacks an entry of a member."""
+    member_id, state = int.from_bytes(member._p_oid), index_set.collection.attributes(member)
+    for name, index in index_set.indexes.items():
+        if index.is_ready and (
+            missing := _missing_values(index_set.trees[name], member_id, index.indexed_value(state))
+        ):
+            yield f"{format_object(type(member), member._p_oid)}: index {name} is missing {missing[0]!r}"
 
 
 def _next_members(index_set: IndexSet, last: int, size: int = BATCH_SIZE) -> list[tuple[int, Any]]:
@@ -193,9 +195,6 @@ def _repair_batch(
         except NotUnique as error:
             duplicates[member_id] = str(error)
     connection.flush()
-    # After an index conflict, the commit would recompute only the entries of touched members, and drop the
-    # repairs. Without touched members, it raises ConflictError, and the batch is repeated.
-    connection.indexing.touched.clear()
     connection.cache.minimize()
     return members[-1][0] if members else None, has_skipped
 
@@ -213,6 +212,7 @@ def _remove_stale_batch(oid: bytes, name: str, begin: Any, sizes: Iterator[int],
         member_id = tree[entry] if isinstance(tree, Uniques) else entry[-1]
         member = index_set.members.get(member_id)
         connection.read_set.add_exclusive(leaf_of(index_set.members, member_id) if member is None else member)
+        connection.indexing.forbid_replay()
         if isinstance(tree, Entries):
             tree.remove(entry)
         else:

@@ -15,6 +15,15 @@ def is_tree(value: object) -> bool:
     return hasattr(type(value), "max_leaf_size")
 
 
+def has_lost_leaf(obj: Any) -> bool:
+    """Return whether `obj` is a BTree whose first leaf is a ghost that no connection can load.
+
+    A tree pickles its only leaf inline, and would store such a leaf as empty.
+    """
+    leaf = getattr(obj, "_firstbucket", None) if is_tree(obj) else None
+    return leaf is not None and leaf._p_jar is None and leaf._p_changed is None
+
+
 def is_interior_node(obj: Any, cache: Any) -> bool:
     """Return whether `obj` is an interior node of a BTree that is loaded in `cache`."""
     if not is_tree(obj):

@@ -24,9 +24,9 @@ from ..zodb import POSException, blob
 from ..zodb.blob_updates import set_committed_file
 from . import export as export_module
 from . import revert as revert_module
-from .btrees import defer_load_error, is_interior_node
+from .btrees import defer_load_error, has_lost_leaf, is_interior_node
 from .error_context import add_route_note, foreign_object_error, format_error, format_object
-from .field_defaults import add_missing_defaults
+from .field_defaults import DefaultJar, add_missing_defaults
 from .index_state_table import IndexStateTable
 from .index_update import IndexUpdater
 from .load_guard import NotLoaded
@@ -73,8 +73,8 @@ class Connection:
         self.reader: RecordReader = RecordReader(self, self.cache, database.classes)
         self.writer: RecordWriter = RecordWriter(self)
         self.read_set: ReadSet = ReadSet()
-        self.indexing: IndexUpdater = IndexUpdater(self)
         self.index_state: IndexStateTable = IndexStateTable(self)
+        self.indexing: IndexUpdater = IndexUpdater(self)
         self.has_lost_changes = False  # True if closing the database aborted uncommitted changes
         self.is_shared = False  # True while an event loop and a worker thread both use the connection
         self.keeps_objects = False  # True if its objects stay in use after the transaction, so it is not reused
@@ -151,7 +151,7 @@ class Connection:
             raise TypeError(
                 f"only persistent objects can be added, not {type(obj).__name__}: derive it from Persistent"
             )
-        if obj._p_jar is None:
+        if obj._p_jar is None or type(obj._p_jar) is DefaultJar:
             self.adopt(obj, implicitly=False)
         elif obj._p_jar is not self:
             raise foreign_object_error(obj, self)
@@ -204,6 +204,9 @@ class Connection:
 
     def copy(self, obj: Persistent) -> Any:
         """Add a deep copy of an object and of everything reachable from it.
+
+        A weak reference to an object that is not copied keeps its target, if `obj` is in this database or in
+        one of its `databases`.
 
         Args:
             obj: An object of any database, including a database that was opened with ZODB.
@@ -557,7 +560,7 @@ class Connection:
         Raises:
             StateLoadError: The object lost its state when an earlier transaction was aborted.
         """
-        if obj._p_changed is None:
+        if obj._p_changed is None or has_lost_leaf(obj):
             raise POSException.StateLoadError(
                 f"{format_object(type(obj), None)} lost its state when its transaction was aborted: "
                 "create a new object"
@@ -567,6 +570,9 @@ class Connection:
         if oid is None:
             oid = self.snapshot.storage.new_oid()
         changes = self.changes()
+        if type(obj._p_jar) is DefaultJar:
+            obj._p_jar.detach(obj, self)
+        changes.allocated.append(oid)
         obj._p_oid, obj._p_jar = oid, self
         changes.new[oid] = obj
         if implicitly:

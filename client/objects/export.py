@@ -15,6 +15,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
@@ -32,7 +33,7 @@ from .serialize import Unpickler
 
 if TYPE_CHECKING:
     from .index_update import IndexingConnection
-    from .interfaces import ObjectReader, ObjectWriter
+    from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
 
 log = logging.getLogger(__name__)
 
@@ -41,19 +42,27 @@ BEGIN, BLOB, END = b"ZEXP", b"\0BLOBSTART", b"\xff" * 16
 MAX_MEMORY_BYTES = 1 << 20
 
 File = str | os.PathLike[str] | IO[bytes]
+#: Maps the oid in a weak reference to `(oid,)` or `(oid, database)` if its target is not copied, or else to None.
+FindOriginal = Callable[[bytes], tuple[Any, ...] | None]
 
 
 def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
     """Implement `Connection.export`."""
+    return len(_write_objects(connection, start, file))
+
+
+def _write_objects(connection: ObjectWriter, start: Persistent, file: File) -> set[bytes]:
+    """Write an export file, and return the oids of its objects."""
     require_persistent(start)
     connection.flush()  # include uncommitted changes, and assign oids to new objects
     if start._p_jar is not connection:
         raise ValueError("cannot export an object that does not belong to this connection: add it first")
-    seen, level, count = {start._p_oid}, deque([start._p_oid]), 0
+    seen, level = {start._p_oid}, deque([start._p_oid])
+    written: set[bytes] = set()
     with _open_file(file, "wb") as out:
         out.write(BEGIN)
         while level:
-            if count % PREFETCH_BATCH_SIZE == 0:
+            if len(written) % PREFETCH_BATCH_SIZE == 0:
                 connection.prefetch(list(level)[:PREFETCH_BATCH_SIZE])
             oid = level.popleft()
             try:
@@ -61,7 +70,7 @@ def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
             except KeyError:
                 log.warning("skipping object 0x%s in the export: it is referenced but does not exist", oid.hex())
                 continue
-            count += 1
+            written.add(oid)
             out.write(oid + len(record).to_bytes(8) + record)
             if is_blob(record, connection.db().classes):
                 with Path(connection.blob_path(oid, serial)).open("rb") as data:
@@ -71,11 +80,11 @@ def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
             seen.update(new)
             level.extend(new)
         out.write(END)
-    return count
+    return written
 
 
-def import_(connection: IndexingConnection, file: File) -> Any:
-    """Implement `Connection.import_`."""
+def import_(connection: IndexingConnection, file: File, find_original: FindOriginal = lambda oid: None) -> Any:
+    """Implement `Connection.import_`. See `rewrite_record` for `find_original`."""
     changes = connection.changes()
     before = changes.savepoint()
     oids: dict[bytes, bytes] = {}
@@ -83,7 +92,7 @@ def import_(connection: IndexingConnection, file: File) -> Any:
 
     def map_oid(oid: bytes) -> bytes:
         if oid not in oids:
-            oids[oid] = connection.snapshot.storage.new_oid()
+            oids[oid] = changes.allocate_oid()
         return oids[oid]
 
     try:
@@ -93,9 +102,10 @@ def import_(connection: IndexingConnection, file: File) -> Any:
             while (head := _read_exactly(source, 16)) != END:
                 record = _read_exactly(source, int.from_bytes(head[8:]))
                 path = _read_blob_to_file(connection, source) if is_blob(record, connection.db().classes) else None
-                changes.put(map_oid(head[:8]), rewrite_record(record, connection, map_oid, is_copy=True), path)
+                oid = map_oid(head[:8])
+                changes.put(oid, rewrite_record(record, connection, map_oid, find_original, is_copy=True), path)
                 if is_collection_record(record, connection.db().classes):
-                    collections.append(map_oid(head[:8]))
+                    collections.append(oid)
         for oid in collections:
             connection.indexing.collection(int.from_bytes(oid)).reindex()
     except BaseException:
@@ -115,10 +125,21 @@ def copy(connection: IndexingConnection, start: Persistent) -> Any:
     with tempfile.SpooledTemporaryFile(MAX_MEMORY_BYTES, prefix="raftstorage-copy-") as file:
         if hasattr(source, "exportFile"):  # a ZODB connection
             source.exportFile(start._p_oid, file)
-        else:
-            export(source, start, file)
+            file.seek(0)
+            return import_(connection, file)
+        copied = _write_objects(source, start, file)
         file.seek(0)
-        return import_(connection, file)
+        return import_(connection, file, partial(_find_original, source.db(), connection.db(), copied))
+
+
+def _find_original(
+    source: DatabaseContext, target: DatabaseContext, copied: set[bytes], oid: bytes
+) -> tuple[Any, ...] | None:
+    if oid in copied:
+        return None
+    if source is target:
+        return (oid,)
+    return (oid, source.database_name) if target.databases.get(source.database_name) is source else None
 
 
 def require_persistent(start: object) -> None:
@@ -178,10 +199,13 @@ def rewrite_record(
     record: bytes,
     connection: ObjectReader,
     map_oid: Callable[[bytes], bytes] = lambda oid: oid,
+    find_original: FindOriginal = lambda oid: None,
     *,
     is_copy: bool = False,
 ) -> bytes:
     """Return `record` with current class names, and with the oids of its references mapped by `map_oid`.
+
+    A weak reference keeps its target if `find_original` returns one.
 
     If `is_copy` is true, the index state is removed, because a copy belongs to no collection. Raises ExportError
     if the record cannot be rewritten.
@@ -197,7 +221,7 @@ def rewrite_record(
             reference = ["w", (reference[0],)]
         kind, parts = reference
         if kind == "w" and len(parts) == 1:
-            parts = (map_oid(parts[0]),)
+            parts = find_original(parts[0]) or (map_oid(parts[0]),)
         elif kind == "m":
             parts = (*parts[:2], _class_reference(parts[2]))
         return _Reference([kind, parts])

@@ -1,13 +1,28 @@
-"""Default values for dataclass fields that were added after an object was stored."""
+"""Default values for dataclass fields that were added after an object was stored.
+
+Reading such a field writes nothing. A default that is, or contains, a persistent object is stored together with
+its owner once it is changed or gets an oid. Until then no record has the value, so it is remembered here for as
+long as the application refers to it: an owner that is evicted and loaded again gets the same value.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
+from io import BytesIO
 from typing import Any
+from weakref import WeakValueDictionary
 
 from persistent import Persistent
+
+from ..zodb import POSException
+from ..zodb.pickles import Pickler
+from .change_watcher import is_changed
+
+#: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
+_jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
 
 
 def add_missing_defaults(obj: Persistent, state: Any) -> Any:
@@ -19,11 +34,15 @@ def add_missing_defaults(obj: Persistent, state: Any) -> Any:
     factories = _default_factories(cls)
     if not factories or type(state) is not dict or factories.keys() <= state.keys():
         return state
-    missing = {name: make() for name, make in factories.items() if name not in state}
-    for value in missing.values():
-        if isinstance(value, Persistent):
-            value._p_jar = _OwnerJar(obj)
-    return missing | state
+    return {name: _get_default(obj, name, make) for name, make in factories.items() if name not in state} | state
+
+
+def release_defaults(obj: Any) -> None:
+    """Unlink an object that is being stored from its defaults. Those that it still has are stored with it."""
+    cls: type = type(obj)
+    for name in _default_factories(cls):
+        if (jar := _jars.get((id(obj), name))) is not None:
+            jar.release()
 
 
 @lru_cache(1024)
@@ -32,14 +51,86 @@ def _default_factories(cls: type) -> dict[str, Callable[[], Any]]:
     return {field.name: field.default_factory for field in found if field.default_factory is not MISSING}
 
 
-class _OwnerJar:
-    """The `_p_jar` of a persistent default value that has not been stored yet.
+def _get_default(owner: Persistent, name: str, make: Callable[[], Any]) -> Any:
+    jar = _jars.get((id(owner), name))
+    if jar is not None and jar.is_reusable():
+        return jar.value
+    value = make()
+    if type(value) in (list, dict, set) and not value:
+        return value
+    fingerprint, parts = _inspect(value)
+    if parts:
+        jar = _jars[id(owner), name] = DefaultJar(owner, name, value, fingerprint)
+        for part in parts:
+            part._p_jar = jar
+    return value
 
-    Changing the value marks its owner as changed, so that the value is stored together with the owner.
-    """
 
-    def __init__(self, obj: Persistent) -> None:
-        self._obj = obj
+def _inspect(value: Any) -> tuple[bytes, list[Any]]:
+    """Return a fingerprint of a value, and the persistent objects in it that are in no database."""
+    parts: list[Any] = []
+    seen: set[int] = set()
 
-    def register(self, made: Persistent) -> None:
-        self._obj._p_changed = True
+    def refer(part: Any) -> int | None:
+        if not isinstance(part, Persistent):
+            return None
+        if part._p_oid is None and id(part) not in seen:
+            seen.add(id(part))
+            parts.append(part)
+        return id(part)
+
+    file = BytesIO()
+    pickler = Pickler(file, refer)
+    with suppress(Exception):  # a value that cannot be pickled is reported if it is ever stored
+        pickler.dump(value)
+        for part in parts:  # the list grows
+            pickler.dump(part.__getstate__())
+    return file.getvalue(), parts
+
+
+class DefaultJar:
+    """The `_p_jar` of the persistent objects in a default value that has not been stored yet."""
+
+    def __init__(self, owner: Persistent, name: str, value: Any, fingerprint: bytes) -> None:
+        self.value = value
+        self._owner: Persistent | None = owner
+        self._name = name
+        self._fingerprint = fingerprint
+        self._is_used = self._is_loading_owner = False
+
+    def is_reusable(self) -> bool:
+        """Return whether a reloaded owner may get this value again. An aborted change must not come back."""
+        # A list reports a change after making it, and only then is an evicted owner loaded.
+        return not self._is_used and (self._is_loading_owner or _inspect(self.value)[0] == self._fingerprint)
+
+    def register(self, part: Persistent) -> None:
+        """Mark the owner as changed. Raises ConflictError if the change could not be stored with the owner."""
+        owner = self._owner
+        if owner is not None and not self._mark_changed(owner) and not is_changed(owner):
+            raise POSException.ConflictError(
+                f"this value of .{self._name} was kept from an earlier transaction, and has been replaced since: "
+                "read the attribute again",
+                owner,
+            )
+
+    def detach(self, part: Persistent, connection: object) -> None:
+        """Hand a part over to a connection. The owner is stored too, or it would get another default later."""
+        if self._owner is not None and self._owner._p_jar is connection:
+            self._mark_changed(self._owner)
+        self._is_used = True
+        del part._p_jar
+
+    def release(self) -> None:
+        _jars.pop((id(self._owner), self._name), None)
+        self._owner = None
+
+    def _mark_changed(self, owner: Persistent) -> bool:
+        """Mark the owner as changed if it still has this value, and return whether it has."""
+        try:
+            self._is_loading_owner = True
+            has_value = getattr(owner, self._name, None) is self.value
+        finally:
+            self._is_used, self._is_loading_owner = True, False
+        if has_value:
+            owner._p_changed = True
+        return has_value

@@ -6,11 +6,12 @@ it, because it does not revert index records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import transaction
 
+from .commit_plan import CommitPlan
 from .index_state import (
     WANTED_BY,
     IndexEntries,
@@ -24,7 +25,8 @@ from .index_state import (
 )
 from .index_update import IndexDelta, IndexingConnection
 from .interfaces import DatabaseContext
-from .record_kinds import is_index_node
+from .record_graph import load_record
+from .record_kinds import is_index_node, is_index_record
 
 #: How long a commit retries after index conflicts. The ConflictError is then raised, and `db.run` can retry it.
 INDEX_RETRY_TIMEOUT_SECONDS = 10.0
@@ -47,19 +49,15 @@ class UndoneRecord(NamedTuple):
     serial: bytes
 
 
-def store_indexes(
-    database: DatabaseContext,
-    storage: Any,
-    data: Any,
-    members: Iterable[StoredMember],
-    undone: Sequence[UndoneRecord] = (),
-) -> set[bytes]:
-    """Apply the changes of `members` to the latest indexes, and store the result in storage transaction `data`.
+def plan_indexes(
+    database: DatabaseContext, members: Iterable[StoredMember], undone: Sequence[UndoneRecord] = ()
+) -> tuple[CommitPlan, set[bytes]]:
+    """Return the plan that applies the changes of `members` to the latest indexes.
 
     `undone` has the records that an undo has already stored. Such a record is stored again if its entries
     were computed under an earlier declaration.
 
-    Returns the oids of the records that were stored, and of the index nodes that must not change concurrently.
+    The second result has the oids that a new plan would replace: a conflict on one of them can be replayed.
     """
     manager = transaction.TransactionManager()
     manager.begin()
@@ -70,12 +68,16 @@ def store_indexes(
             for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
                 deltas.setdefault(collection, []).append(delta)
         if not deltas:
-            return set()
+            return CommitPlan({}, {}), set()
         if undone:
             _stage_undone_records(latest, undone)
         for number, changes in deltas.items():
             _update_collection(latest, number, changes, is_undo=bool(undone))
-        return _store_changes(latest, storage, data, {each.oid: each.record for each in undone})
+        plan, known = latest.changes().build_plan(), {each.oid: each.record for each in undone}
+        plan = CommitPlan(
+            {oid: each for oid, each in plan.records.items() if known.get(oid) != each.data}, plan.checks
+        )
+        return plan, find_index_nodes(latest, plan) | (plan.records.keys() - known.keys())
     finally:
         manager.abort()
         latest.close()
@@ -150,25 +152,12 @@ def _refresh_entries(collection: Any, number: int, member: Any) -> IndexEntries:
     return current
 
 
-def _store_changes(
-    latest: IndexingConnection, storage: Any, data: Any, known: Mapping[bytes, bytes]
-) -> set[bytes]:
-    """Store the connection's changes and read checks in storage transaction `data`.
+def find_index_nodes(connection: IndexingConnection, plan: CommitPlan) -> set[bytes]:
+    """Return the oids of the index nodes that a connection's plan stores or checks."""
 
-    `known` has the records that the transaction already contains. Returns the oids of the other stored records,
-    and of the index nodes that were read.
-    """
-    involved = set()
-    for oid, serial, record, _ in latest.changes().all_records():
-        if oid in latest.read_set.exclusive:
-            storage.checkCurrentSerialInTransaction(oid, serial, data)
-        if known.get(oid) != record:
-            storage.store(oid, serial, record, "", data)
-        if oid not in known:
-            involved.add(oid)
-    for oid, serial in latest.read_set.serials.items():
-        if oid not in involved and oid not in known:
-            storage.checkCurrentSerialInTransaction(oid, serial, data)
-            if is_index_node(latest.cache.get(oid)):
-                involved.add(oid)
-    return involved
+    def is_node(oid: bytes) -> bool:
+        if (obj := connection.cache.get(oid)) is not None:
+            return is_index_node(obj)
+        return is_index_record(plan.records[oid].data if oid in plan.records else load_record(connection, oid))
+
+    return set(filter(is_node, {*plan.records, *plan.checks}))

@@ -96,13 +96,10 @@ def get_index_state(obj: Any) -> Mapping[str, Any]:
 def set_index_state(obj: Any, name: str, value: Any) -> None:
     """Set one attribute of an object's index state, or remove it if `value` is None.
 
-    The object must belong to a connection. It is not flagged as changed.
+    The object must belong to a connection. The transaction will store it.
     """
     obj._p_activate()
-    table = obj._p_jar.index_state
-    if table.modified is not None:
-        table.modified.append(obj)
-    index_state = table.by_oid.setdefault(obj._p_oid, {})
+    index_state = obj._p_jar.index_state.modify(obj)
     if value is None:
         index_state.pop(name, None)
     else:
@@ -152,7 +149,7 @@ def encode_entries(oid: bytes, found: Mapping[int, IndexEntries]) -> Any:
 
 
 def set_entries(obj: Any, found: dict[int, IndexEntries]) -> None:
-    """Replace an object's index entries without marking it as changed. The caller ensures that it is stored."""
+    """Replace an object's index entries, as `set_index_state` does."""
     set_index_state(obj, INDEXED, encode_entries(obj._p_oid, found) if found else None)
 
 

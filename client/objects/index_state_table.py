@@ -23,13 +23,25 @@ class IndexStateTable:
 
     def __init__(self, connection: ObjectWriter) -> None:
         self.by_oid: dict[bytes, dict[str, Any]] = {}
-        #: While this is a list, each object whose index state is set is appended to it.
-        self.modified: list[Any] | None = None
+        #: The objects whose index state is newer than their record, by oid. That state describes the indexes, so
+        #: it is kept and stored even if the application invalidates the object.
+        self.modified: dict[bytes, Any] = {}
         self._connection = connection
+
+    def modify(self, obj: Any) -> dict[str, Any]:
+        """Return a loaded object's index state, which the caller is about to change."""
+        oid = obj._p_oid
+        self._connection.changes()  # the end of the transaction clears `modified`
+        if oid not in self.by_oid and obj._p_changed:
+            self._connection.register(obj)  # lookups and queries have ignored the object so far
+        self.modified[oid] = obj
+        return self.by_oid.setdefault(oid, {})
 
     def extract(self, obj: Any) -> None:
         """Move the index state of a newly loaded object into the table."""
         index_state = _pop_index_state(_attributes_of(obj))
+        if self.modified and obj._p_oid in self.modified:
+            return
         if index_state:
             self.by_oid[obj._p_oid] = index_state
             self.prune()
@@ -57,7 +69,7 @@ class IndexStateTable:
             self.by_oid = {
                 oid: marks
                 for oid, marks in self.by_oid.items()
-                if oid in new or getattr(cache.get(oid), "_p_changed", None) is not None
+                if oid in new or oid in self.modified or getattr(cache.get(oid), "_p_changed", None) is not None
             }
 
 

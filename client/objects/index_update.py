@@ -9,11 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from persistent import CHANGED
 from raftstorage.client.storage.guards import veto_commit
+from raftstorage.proto.records import may_have_attribute
 
 from ..zodb import Broken, POSException
+from .change_watcher import ChangeWatcher, is_changed
+from .commit_plan import CommitPlan
 from .error_context import format_object
 from .index_state import (
     INDEXED,
@@ -30,8 +35,7 @@ from .record_kinds import is_collection, is_collection_record
 if TYPE_CHECKING:
     from .index_state_table import IndexStateTable
 
-#: Before each query, the transaction's unflushed changes are scanned again. Above this limit they are flushed
-#: instead, as by a savepoint.
+#: A query flushes a transaction that has more unsaved objects, as a savepoint does, to bound its time and memory.
 MAX_UNFLUSHED_CHANGES = 1000
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -73,24 +77,21 @@ def fail_if_interrupted(change: Method) -> Method:
 
 
 class IndexUpdater:
-    """Applies the changes that one connection makes to members to the indexes of their collections.
-
-    Attributes:
-        touched: The oids of the members whose index entries the current transaction has changed.
-    """
+    """Applies the changes that one connection makes to members to the indexes of their collections."""
 
     def __init__(self, connection: IndexingConnection) -> None:
-        self.touched: set[bytes] = set()
+        self.watcher = ChangeWatcher(connection, connection.index_state)
         #: The query cursors that still read lazily, mapped to the id of their collection.
         self.cursors: dict[LazyCursor, int] = {}
         #: While a migration step runs: the ids of the collections to rebuild after its commit.
         self.deferred_rebuilds: list[int] | None = None
         self._connection = connection
+        self._touched: set[bytes] = set()  # the members whose index entries the transaction has changed
+        self._can_replay = True
+        self._indexed: dict[bytes, Any] = {}  # the existing objects whose unsaved changes are in the indexes
         self._recorded: set[int] = set()
         self._deltas: dict[int, dict[int, IndexDelta]] = {}  # pending deltas, by collection id and member id
-        # The transaction's changed objects. The first `_seen` entries have already been grouped into `_changed`.
-        self._registered: Sequence[Any] = ()
-        self._seen = 0
+        self._seen = 0  # the number of registered objects that have been grouped into `_changed`
         self._changed: dict[int, dict[int, Any]] = {}
 
     @fail_if_interrupted
@@ -100,11 +101,11 @@ class IndexUpdater:
         This runs before the objects are stored, so that a new index is stored with all of its entries. Returns the
         new length of `registered`, which now includes the changed index nodes.
         """
-        while position < len(registered):
-            for obj in registered[position:]:
-                position += 1
-                if self._is_tracked(obj):
-                    self._record_delta(obj)
+        self._recorded.clear()  # an earlier call may have failed
+        while position < len(registered) or self._deltas:
+            batch, position = registered[position:], len(registered)
+            for obj in {id(obj): obj for obj in batch if self._is_tracked(obj)}.values():
+                self._record_delta(obj)
             self.apply()
         return position
 
@@ -114,34 +115,48 @@ class IndexUpdater:
         A small transaction is not flushed, because the application may still be filling new objects, and changes
         to their plain lists would not be detected after a flush.
         """
-        registered = self._connection.registered
-        if len(registered) > MAX_UNFLUSHED_CHANGES:
+        if self.watcher.count_objects() > MAX_UNFLUSHED_CHANGES:
             self._connection.flush()
         else:
-            self.update_from(registered, 0)
+            self.register_invalidated()
+            self.update_from(self._connection.registered, self.watcher.position(self))
+            self.watcher.advance(self)
+
+    def register_invalidated(self) -> None:
+        """Register the objects whose changes the application has discarded after they were indexed.
+
+        `_p_invalidate` does not notify the connection, so this has to poll.
+        """
+        if self._indexed and min(map(attrgetter("_p_state"), self._indexed.values())) < CHANGED:
+            for obj in self._indexed.values():
+                if not is_changed(obj):
+                    obj._p_changed = True
+
+    def forbid_replay(self) -> None:
+        """Record that an index or a collection has changed in a way that does not follow from member records."""
+        self._can_replay = False
+
+    def replayable_members(self) -> frozenset[bytes]:
+        """Return the value for `CommitPlan.replayable`."""
+        return frozenset(self._touched if self._can_replay else ())
+
+    def require_indexed(self, plan: CommitPlan) -> None:
+        """Raise POSError if a member that `plan` stores is missing from an index. This is for strict mode."""
+        for oid, record in plan.records.items():
+            if not may_have_attribute(record.data, INDEXED):
+                continue
+            member = self._connection.get(oid)
+            for collection in filter(is_collection, map(self.collection, entries_of(member))):
+                if problems := collection.check_member(member):
+                    raise POSException.POSError(
+                        f"cannot commit: {problems[0]}. Abort the transaction, and rebuild {collection!r}"
+                    )
 
     def record_members(self, collection: int, numbers: Iterable[int]) -> None:
         """Record the current values of these changed members of a collection, for the next `apply`."""
         changed = self.changed_members(collection)
         for member in [changed[number] for number in numbers]:
             self._record_delta(member)
-
-    def index_new_object(self, obj: Any) -> Sequence[Any]:
-        """Update the indexes for a new object that was discovered through a reference during serialization.
-
-        If the object is a collection, returns the objects whose index state changed as its members were added.
-        """
-        if not self._is_tracked(obj):
-            return ()
-        table = self._connection.index_state
-        modified: list[Any] = []
-        try:
-            table.modified = modified if WAITING in obj.__dict__ else None
-            self._record_delta(obj)
-            self.apply()
-        finally:
-            table.modified = None
-        return modified
 
     def materialize_cursors(self, collection: int | None = None) -> None:
         """Make open cursors read their remaining ids now, because the data that they read is about to change.
@@ -158,35 +173,47 @@ class IndexUpdater:
 
     def _record_delta(self, obj: Any) -> None:
         """Compare a tracked object's values with its index entries, and queue any difference for `apply`."""
-        if obj._p_jar is not self._connection or obj._p_changed is None:
+        connection, oid = self._connection, obj._p_oid
+        if obj._p_jar is not connection:
             return
-        index_state, number = get_index_state(obj), int.from_bytes(obj._p_oid)
+        is_new, modified = oid in connection.new_objects, connection.index_state.modified
+        if not (is_new or is_changed(obj)):
+            if oid not in modified:
+                return
+            obj._p_changed = True  # the application has discarded a change that the indexes contain
+        index_state = get_index_state(obj)
         if WAITING in obj.__dict__:
             obj.add_pending_members()
-        for owner in index_state.get(PART_OF, ()) if obj._p_changed else ():
-            if owner not in self._recorded:
-                self._mark_owner_changed(owner)
-        if INDEXED not in index_state:
-            return
+        if PART_OF in index_state and is_changed(obj):
+            for owner in index_state[PART_OF]:
+                if owner not in self._recorded:
+                    self._mark_owner_changed(owner)
+        if INDEXED in index_state:
+            self._record_member(obj)
+        if not is_new and (oid in modified or PART_OF in index_state):
+            self._indexed[oid] = obj
+
+    def _record_member(self, member: Any) -> None:
+        number, entries = int.from_bytes(member._p_oid), entries_of(member)
+        # Compute all values first, so that nothing is queued if one of them cannot be indexed.
+        now = {
+            each: found.indexed_values(member) for each in entries if (found := self.collection(each)) is not None
+        }
         self._recorded.add(number)
-        entries, now = entries_of(obj), {}
-        for collection, before in entries.items():
-            found = self.collection(collection)
-            if found is None:
-                continue
-            after = now[collection] = found.indexed_values(obj)
-            if after != before:
+        for collection, after in now.items():
+            if after != (before := entries[collection]):
                 waiting = self._deltas.setdefault(collection, {})
-                waiting[number] = obj, waiting[number][1] if number in waiting else before, after
-                self.touched.add(obj._p_oid)
+                waiting[number] = member, waiting[number][1] if number in waiting else before, after
+                self._changed.setdefault(collection, {})[number] = member
+                self._touched.add(member._p_oid)
         if now != entries or not now:
-            set_entries(obj, now)
+            set_entries(member, now)
 
     def defer(self, collection: int, delta: IndexDelta) -> None:
         """Queue the delta of a newly added member that is not yet in all indexes."""
         oid = delta[0]._p_oid
         self._deltas.setdefault(collection, {})[int.from_bytes(oid)] = delta
-        self.touched.add(oid)
+        self._touched.add(oid)
 
     def apply(self) -> None:
         """Apply the queued deltas to the indexes. If this raises, the remaining deltas stay queued."""
@@ -216,31 +243,32 @@ class IndexUpdater:
             if previous is not None:
                 waiting[number] = previous
             raise
-        self.touched.add(member._p_oid)
+        self._touched.add(member._p_oid)
 
     def changed_members(self, collection: int) -> dict[int, Any]:
         """Return the members of a collection that may have changed since they were indexed, by member id."""
         registered = self._connection.registered
-        if registered is not self._registered:
-            self._registered, self._seen, self._changed = registered, 0, {}
         for obj in registered[self._seen :]:
-            if obj._p_changed and obj._p_oid in self._connection.index_state.by_oid:
+            if obj._p_oid in self._connection.index_state.by_oid and is_changed(obj):
                 number = int.from_bytes(obj._p_oid)
                 for each in entries_of(obj):
                     self._changed.setdefault(each, {})[number] = obj
         self._seen = len(registered)
         return self._changed.setdefault(collection, {})
 
-    def discard_pending(self) -> None:
-        """Discard the queued deltas, because their changes were rolled back."""
+    def clear_unsaved(self) -> None:
+        """Forget the registered objects and their queued deltas, after they were saved or discarded."""
+        self.watcher.clear()
+        self._connection.index_state.modified.clear()
         self._recorded.clear()
         self._deltas.clear()
+        self._seen, self._changed, self._indexed = 0, {}, {}
 
     def reset(self) -> None:
         """Clear all per-transaction state at the end of a transaction."""
-        self.discard_pending()
-        self.touched.clear()
-        self._registered, self._seen, self._changed = (), 0, {}
+        self.clear_unsaved()
+        self._touched.clear()
+        self._can_replay = True
 
     def _mark_owner_changed(self, number: int) -> None:
         """Mark a member as changed because a list or mapping in it changed, so that it is reindexed."""

@@ -6,15 +6,17 @@ classes, so that the imports have no cycle.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from persistent import Persistent, PickleCache
 
     from .classes import ClassResolver
+    from .commit_plan import CommitPlan
     from .mvcc import Snapshot
     from .read_set import ReadSet
+    from .savepoint_store import SavepointStore
 
 
 class DatabaseContext(Protocol):
@@ -68,7 +70,11 @@ class PendingChanges(Protocol):
 
     def put(self, oid: bytes, record: bytes, file: str | None, serial: bytes = ...) -> None: ...
 
-    def all_records(self) -> Iterator[tuple[bytes, bytes, bytes, str | None]]: ...
+    def flush(self) -> SavepointStore: ...
+
+    def allocate_oid(self) -> bytes: ...
+
+    def build_plan(self) -> CommitPlan: ...
 
 
 class ObjectReader(Protocol):
@@ -117,6 +123,8 @@ class ObjectWriter(ObjectReader, Protocol):
     def new_objects(self) -> Collection[bytes]: ...
 
     def changes(self) -> PendingChanges: ...
+
+    def register(self, obj: Any) -> None: ...
 
     def adopt(self, obj: Any) -> bytes: ...
 

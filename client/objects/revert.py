@@ -37,9 +37,8 @@ def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolic
         raise ValueError(
             "revert requires an earlier version of the object: get it from `db.at(...)` or from a backup"
         )
-    connection.flush()  # uncommitted changes are reverted, too
-    records = connection.changes().all_records() if connection.has_changes else ()
-    blobs = [oid for oid, _, _, file in records if file is not None]
+    # Uncommitted changes are reverted, too.
+    blobs = connection.changes().flush().blob_oids() if connection.has_changes else []
     plan = plan_revert(connection, source, then._p_oid, shared, uncommitted_blobs=blobs)
     if plan.shared and shared == "refuse":
         raise RevertRefused(
@@ -77,17 +76,17 @@ def apply_plan(
                 links[oid] = found
             changes.put(oid, record, file, current_serial(connection, oid))
             on_object()
+        connection.invalidate(changed)
+        for oid, earlier in members.items():
+            _drop_members(connection, oid, earlier - _members_of(connection, oid))
+        _index_reverted(connection, changed, plan)
+        if plan.collections:
+            _index_boundary(connection, source, plan)
+        for oid, found in links.items():
+            restore_backlinks(connection.get(oid), found)
     except BaseException:
         before.rollback()
         raise
-    connection.invalidate(changed)
-    for oid, earlier in members.items():
-        _drop_members(connection, oid, earlier - _members_of(connection, oid))
-    _index_reverted(connection, changed, plan)
-    if plan.collections:
-        _index_boundary(connection, source, plan)
-    for oid, found in links.items():
-        restore_backlinks(connection.get(oid), found)
     return connection.get(plan.target)
 
 

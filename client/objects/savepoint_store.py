@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..zodb import blob
+from ..zodb import POSException, blob
+from .commit_plan import PendingRecord
 
 if TYPE_CHECKING:
     from .mvcc import Snapshot
@@ -35,8 +37,8 @@ class SavepointState(NamedTuple):
     implicit: set[bytes]
 
 
-class SavepointStore:
-    """Temporary storage for the records written at savepoints. Other records are loaded from the snapshot."""
+class SavepointStore(Mapping[bytes, PendingRecord]):
+    """The records written at savepoints, by oid. `load` falls back to the snapshot for other records."""
 
     def __init__(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
@@ -44,18 +46,32 @@ class SavepointStore:
         self._blobs: tempfile.TemporaryDirectory[str] | None = None
         self._blob_count = 0
         self._end = 0
+        self._write_error: BaseException | None = None
         self._locations: dict[bytes, _RecordLocation] = {}
         self.new: set[bytes] = set()
         self.implicit: set[bytes] = set()
 
     def store(self, oid: bytes, serial: bytes, record: bytes, file: str | None) -> None:
         """Store a record. If `file` is given, that blob file is moved into the store."""
+        self.require_intact()
+        try:
+            self._file.seek(self._end)
+            self._file.write(record)
+        except BaseException as error:  # A failed move from memory to disk loses the earlier records, too.
+            self._write_error = error
+            raise
         if file is not None:
             file = self._move_blob_file(file)
-        self._file.seek(self._end)
-        self._file.write(record)
-        self._locations[oid] = _RecordLocation(self._end, len(record), serial, file)
         self._end += len(record)
+        self._locations[oid] = _RecordLocation(self._end - len(record), len(record), serial, file)
+
+    def require_intact(self) -> None:
+        """Raise StorageError if a write has failed, so that the store cannot be trusted."""
+        if self._write_error is not None:
+            raise POSException.StorageError(
+                f"the transaction's temporary file could not be written: {self._write_error!r}. Abort the "
+                "transaction, and check the free space in the temporary directory"
+            ) from self._write_error
 
     def _move_blob_file(self, file: str) -> str:
         if self._blobs is None:
@@ -70,14 +86,22 @@ class SavepointStore:
         location = self._locations.get(oid)
         if location is None:
             return self._snapshot.load(oid)
+        self.require_intact()
         self._file.seek(location.offset)
         return self._file.read(location.size), location.serial
 
-    def records(self) -> Iterator[tuple[bytes, bytes, bytes, str | None]]:
-        """Yield the oid, serial, record and blob file of each stored object, in oid order."""
-        for oid in self:
-            record, serial = self.load(oid)
-            yield oid, serial, record, self._locations[oid].blob
+    def __getitem__(self, oid: bytes) -> PendingRecord:
+        file = self._locations[oid].blob
+        return PendingRecord(*self.load(oid), file)
+
+    def __contains__(self, oid: object) -> bool:
+        return oid in self._locations
+
+    def __len__(self) -> int:
+        return len(self._locations)
+
+    def blob_oids(self) -> list[bytes]:
+        return [oid for oid, location in self._locations.items() if location.blob is not None]
 
     def loadBlob(self, oid: bytes, serial: bytes) -> str:  # noqa: N802
         location = self._locations.get(oid)
@@ -101,6 +125,7 @@ class SavepointStore:
         self._locations, self.new, self.implicit = state.locations.copy(), state.new.copy(), state.implicit.copy()
 
     def close(self) -> None:
-        self._file.close()
+        with suppress(OSError):  # closing writes buffered records, which are no longer needed
+            self._file.close()
         if self._blobs is not None:
             self._blobs.cleanup()

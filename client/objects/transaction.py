@@ -1,35 +1,37 @@
-"""The data manager that commits, aborts or rolls back one connection's changes, and its savepoint store."""
+"""The data manager that commits, aborts or rolls back one connection's changes."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftstorage.proto.tids import Z64
 from transaction.interfaces import IDataManagerSavepoint, ISavepointDataManager
 from zope.interface import implementer
 
-from ..zodb import POSException, TransactionMetaData, blob, interfaces
-from .error_context import explain_conflicts, foreign_object_error, format_object, record_own_commit
-from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, store_indexes
-from .index_update import IndexingConnection
+from ..zodb import POSException, TransactionMetaData
+from .change_serializer import ChangeSerializer, SerializingConnection, release_blob_file
+from .change_watcher import mark_saved
+from .commit_plan import CommitPlan, PendingRecord
+from .error_context import explain_conflicts, record_own_commit
+from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, find_index_nodes, plan_indexes
 from .record_kinds import is_collection_record, is_index_record
 from .savepoint_store import SavepointState, SavepointStore
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from persistent import Persistent
 
     from .mvcc import Snapshot
-    from .strict import StrictChecker
 
 
-class CommittingConnection(IndexingConnection, Protocol):
+_EMPTY_PLAN = CommitPlan({}, {})
+
+
+class CommittingConnection(SerializingConnection, Protocol):
     """The parts of `Connection` that `TransactionChanges` uses."""
-
-    strict_checker: StrictChecker | None
 
     def set_load_source(self, source: Snapshot | SavepointStore) -> None: ...
 
@@ -44,20 +46,17 @@ class TransactionChanges:
         self.registered: list[Persistent] = []  # changed or added objects, possibly with duplicates
         self.new: dict[bytes, Persistent] = {}  # new objects that have no record yet, by oid
         self.implicit: set[bytes] = set()  # oids in `new` that were added by reference, not with `add`
+        self.allocated: list[bytes] = []  # the oids of all new objects, even those that were rolled back
         self._connection = connection
         self._saved: SavepointStore | None = None  # the records written at savepoints
         self._stored: list[bytes] = []  # oids that have been passed to the storage for this commit
-        self._indexes: set[bytes] = set()  # oids of the index nodes that this commit stores or checks
-        # A conflict on an index node, to be handled before the vote.
-        self._index_conflict: POSException.ConflictError | None = None
-        # True if all index changes follow from member records, and so can be recomputed after a conflict.
-        self._can_recompute_indexes = True
-        # The oid, serial and record of each member whose index entries changed. The record is b"" if it is in the
-        # savepoint store.
-        self._members: list[tuple[bytes, bytes, bytes]] = []
+        self._plan = _EMPTY_PLAN  # the plan that is being committed
+        # The index nodes that the storage transaction stores or checks. They are listed at the first conflict.
+        self._index_nodes: set[bytes] | None = None
+        self._has_index_conflict = False  # True if the index changes must be replayed before the vote
         self._metadata: TransactionMetaData | None = None  # set from `tpc_begin` until the commit ends
         self._serial = b""  # the tid, once a one-phase commit has succeeded
-        self._aborted = False
+        self._aborted = self._has_ended = False
 
     def sortKey(self) -> str:  # noqa: N802
         return f"{self._connection.snapshot.storage.sortKey()}:{id(self._connection)}"
@@ -93,45 +92,53 @@ class TransactionChanges:
 
     @explain_conflicts
     def commit(self, transaction: Any) -> None:
-        connection, storage = self._connection, self._connection.snapshot.storage
-        touched = connection.indexing.touched
-        for oid, serial, record, file in self.all_records():
-            if is_index_record(record):
-                self._indexes.add(oid)
-            elif is_collection_record(record, connection.db().classes):
-                self._can_recompute_indexes = False
-            if file is None:
-                try:
-                    if oid in connection.read_set.exclusive:
-                        storage.checkCurrentSerialInTransaction(oid, serial, self._metadata)
-                    storage.store(oid, serial, record, "", self._metadata)
-                except POSException.ConflictError as error:
-                    self._defer_index_conflict(error, oid)
-                if oid in touched:
-                    self._members.append((oid, serial, b"" if self._saved else record))
-            else:
-                storage.storeBlob(oid, serial, record, file, "", self._metadata)
-                connection.invalidate([oid])  # the blob may still point to its savepoint file
-            self._stored.append(oid)
-            connection.read_set.serials.pop(oid, None)
-        for oid, serial in connection.read_set.serials.items():
-            try:
-                storage.checkCurrentSerialInTransaction(oid, serial, self._metadata)
-            except POSException.ConflictError as error:
-                connection.invalidate([oid])
-                self._defer_index_conflict(error, oid)
+        connection = self._connection
+        plan = self._plan = self.build_plan()
+        if connection.strict_checker is not None:
+            connection.indexing.require_indexed(plan)
+        self._stored = list(plan.records)
+        plan.send(connection.snapshot.storage, self._metadata, self._defer_index_conflict, self._release_blob)
+
+    def build_plan(self) -> CommitPlan:
+        """Serialize the remaining changes, and return the checked plan. Only a commit or an abort may follow."""
+        connection, read_set = self._connection, self._connection.read_set
+        records = self._serialize_in_memory() if self._saved is None else self.flush()
+        checks = {
+            oid: serial
+            for oid, serial in read_set.serials.items()
+            if oid in read_set.exclusive or oid not in records
+        }
+        plan = CommitPlan(records, checks, connection.indexing.replayable_members())
+        if self.allocated:
+            plan.require_no_references({oid for oid in self.allocated if oid not in records})
+        return plan
+
+    def _serialize_in_memory(self) -> Mapping[bytes, PendingRecord]:
+        records: dict[bytes, PendingRecord] = {}
+
+        def store(obj: Any, record: bytes, file: str | None) -> None:
+            records[obj._p_oid] = PendingRecord(record, obj._p_serial, file)
+
+        self._connection.indexing.materialize_cursors()
+        ChangeSerializer(self._connection, self.registered, self.new, store, records).run()
+        return records
+
+    def _release_blob(self, oid: bytes) -> None:
+        if (obj := self._connection.cache.get(oid)) is not None:
+            release_blob_file(obj)
 
     def _defer_index_conflict(self, error: POSException.ConflictError, oid: bytes) -> None:
-        """Remember an index conflict that can be recomputed before the vote. Raises any other conflict."""
+        """Remember an index conflict that can be replayed before the vote. Raises any other conflict."""
         connection = self._connection
-        can_recompute = (
-            self._can_recompute_indexes
-            and connection.indexing.touched
-            and hasattr(connection.snapshot.storage, "discard_pending")
-        )
-        if not can_recompute or not self._is_index_node(oid):
+        if oid not in self._plan.records:
+            connection.invalidate([oid])
+        if not (self._plan.replayable and connection.snapshot.features.can_edit_pending):
             raise error
-        self._index_conflict = error
+        if self._index_nodes is None:
+            self._index_nodes = find_index_nodes(connection, self._plan)
+        if oid not in self._index_nodes:
+            raise error
+        self._has_index_conflict = True
 
     @explain_conflicts
     def tpc_vote(self, transaction: Any) -> None:
@@ -139,36 +146,33 @@ class TransactionChanges:
         began = time.monotonic()
         while True:
             try:
-                if self._index_conflict is not None:
-                    if not self._can_recompute_indexes:  # became false after the conflict was deferred
-                        raise self._index_conflict
-                    self._recompute_indexes()
+                if self._has_index_conflict:
+                    self._replay_indexes()
                 return self._vote(transaction)
             except POSException.ConflictError as error:
                 if time.monotonic() - began > INDEX_RETRY_TIMEOUT_SECONDS or not error.oid:
                     raise
                 self._defer_index_conflict(error, error.oid)
 
-    def _is_index_node(self, oid: bytes) -> bool:
-        """Return whether `oid` is an index node that the transaction changed or read, even if no longer cached."""
-        try:
-            return oid in self._indexes or is_index_record(self._connection.snapshot.load(oid)[0])
-        except POSException.POSKeyError:
-            return False
-
-    def _recompute_indexes(self) -> None:
-        """Recompute the index changes on the latest state, after a conflict on an index node."""
-        connection, storage = self._connection, self._connection.snapshot.storage
+    def _replay_indexes(self) -> None:
+        """Replace the index nodes in the storage transaction with nodes computed from the latest state."""
+        connection, storage, plan = self._connection, self._connection.snapshot.storage, self._plan
+        replaced = self._index_nodes or set()
+        plan.require_no_references(replaced.intersection(self.allocated), ignored=replaced)
         members = []
-        for oid, serial, record in self._members:
-            earlier = None if serial == Z64 else connection.snapshot.load(oid)[0]
-            members.append(StoredMember(oid, record if self._saved is None else self._saved.load(oid)[0], earlier))
-        replaced = self._indexes.union(filter(self._is_index_node, connection.read_set.serials))
+        for oid in sorted(plan.replayable):
+            if (record := plan.records.get(oid)) is not None:  # otherwise the change was rolled back
+                earlier = None if record.serial == Z64 else connection.snapshot.load(oid)[0]
+                members.append(StoredMember(oid, record.data, earlier))
+        indexes, nodes = plan_indexes(connection.db(), members)
+        # A collection must stay as this transaction saw it. A check of its latest revision must not replace that.
+        checks = {oid: serial for oid, serial in indexes.checks.items() if oid in nodes or oid not in plan.checks}
         storage.discard_pending(replaced, self._metadata)
-        self._indexes = store_indexes(connection.db(), storage, self._metadata, members)
-        self._stored = [oid for oid in self._stored if oid not in replaced] + list(self._indexes)
-        connection.invalidate(replaced | self._indexes)
-        self._index_conflict = None
+        self._index_nodes = nodes
+        self._stored = [oid for oid in self._stored if oid not in replaced] + list(indexes.records)
+        connection.invalidate(replaced | nodes)
+        indexes._replace(checks=checks).send(storage, self._metadata)
+        self._has_index_conflict = False
 
     def _vote(self, transaction: Any) -> None:
         if self._aborted:  # the records that `commit` stored may be incomplete
@@ -210,6 +214,8 @@ class TransactionChanges:
     def abort(self, transaction: Any) -> None:
         """Discard the changes. Also called after a commit with hooks, and possibly twice after a failure."""
         self._aborted = True
+        if self._has_ended and self._metadata is None:  # the connection may already have new changes
+            return
         try:
             if self._metadata is not None:
                 self._connection.snapshot.storage.tpc_abort(self._metadata)
@@ -232,13 +238,14 @@ class TransactionChanges:
     tpc_abort = abort
 
     def _reset(self) -> None:
-        self._metadata = None
+        self._metadata, self._plan = None, _EMPTY_PLAN
         self.registered, self.new, self.implicit = [], {}, set()
         self._connection.indexing.reset()
         if self._saved is not None:
             self._saved.close()
             self._saved = None
         self._connection.detach_changes(self)
+        self._has_ended = True
 
     # ---- savepoints --------------------------------------------------------------------------------------------
 
@@ -246,7 +253,10 @@ class TransactionChanges:
         return Savepoint(self, self.flush().state())
 
     def flush(self) -> SavepointStore:
-        """Write changed objects to the savepoint store, so that the cache can evict them. Returns the store."""
+        """Write changed objects to the savepoint store, so that the cache can evict them. Returns the store.
+
+        After a failure, each object is either saved or still pending, so a later flush or commit is complete.
+        """
         connection = self._connection
         connection.indexing.materialize_cursors()
         if connection.strict_checker is not None:
@@ -255,16 +265,35 @@ class TransactionChanges:
         if saved is None:
             saved = self._saved = SavepointStore(connection.snapshot)
             connection.set_load_source(saved)
+        saved.require_intact()
         if not self.registered and not self.new:
             return saved
-        for obj, record, file in self._serialize_changes():
-            saved.store(obj._p_oid, obj._p_serial, record, file)
-            obj._p_changed = False
-        saved.new |= self.new.keys()
+        self._register_discovered()
+        ChangeSerializer(connection, self.registered, self.new, partial(self._save, saved)).run()
+        connection.indexing.clear_unsaved()
         saved.implicit |= self.implicit
         self.registered, self.new, self.implicit = [], {}, set()
         connection.cache.incrgc()
         return saved
+
+    def _register_discovered(self) -> None:
+        """Register the new objects that a failed flush has left. Their referrers may be saved already."""
+        self.registered.extend(self.new[oid] for oid in sorted(self.implicit) if oid in self.new)
+
+    def _save(self, saved: SavepointStore, obj: Any, record: bytes, file: str | None) -> None:
+        oid = obj._p_oid
+        saved.store(oid, obj._p_serial, record, file)
+        if oid in self.new:
+            saved.new.add(oid)
+            del self.new[oid]
+        mark_saved(obj)
+        if file is not None:
+            release_blob_file(obj)
+
+    def allocate_oid(self) -> bytes:
+        """Return an oid for `put`. The commit fails if a record refers to the oid, and the oid has no record."""
+        self.allocated.append(self._connection.snapshot.storage.new_oid())
+        return self.allocated[-1]
 
     def put(self, oid: bytes, record: bytes, file: str | None, serial: bytes = Z64) -> None:
         """Store a raw record and optional blob file, as a new object or as a change to revision `serial`.
@@ -272,7 +301,8 @@ class TransactionChanges:
         A savepoint must have been created first.
         """
         assert self._saved is not None  # noqa: S101
-        self._can_recompute_indexes = self._can_recompute_indexes and not is_index_record(record)
+        if is_index_record(record) or is_collection_record(record, self._connection.db().classes):
+            self._connection.indexing.forbid_replay()
         self._saved.store(oid, serial, record, file)
         if serial == Z64:
             self._saved.new.add(oid)
@@ -290,7 +320,8 @@ class TransactionChanges:
 
     def _drop_unsaved(self) -> None:
         """Discard the changes since the last savepoint: invalidate changed objects and detach new objects."""
-        self._connection.indexing.discard_pending()
+        self.registered.extend(self._connection.index_state.modified.values())
+        self._connection.indexing.clear_unsaved()
         new = self.new.keys() | (self._saved.new if self._saved is not None else set())
         self._connection.invalidate(obj._p_oid for obj in self.registered if obj._p_oid not in new)
         self._disown(self.new.values())
@@ -309,98 +340,16 @@ class TransactionChanges:
             del obj._p_jar
             del obj._p_oid
 
-    # ---- records -----------------------------------------------------------------------------------------------
-
-    def all_records(self) -> Iterator[tuple[bytes, bytes, bytes, str | None]]:
-        """Iterate over the oid, serial, record and blob file of every object that the transaction has changed."""
-        self._connection.indexing.materialize_cursors()
-        if self._saved is None:
-            return ((obj._p_oid, obj._p_serial, record, file) for obj, record, file in self._serialize_changes())
-        self.flush()
-        return self._saved.records()
-
-    def _serialize_changes(self) -> Iterator[tuple[Persistent, bytes, str | None]]:
-        """Yield each object changed or added since the last savepoint, with its record and blob file.
-
-        Serializing an object may discover new objects, which are added and yielded too.
-        """
-        connection = self._connection
-        cache, writer = connection.cache, connection.writer
-        done = set()
-        writer.new_objects.clear()
-        for registered in self._iter_registered():
-            if registered._p_jar is not connection:
-                raise foreign_object_error(registered, connection)
-            if not registered._p_changed and registered._p_oid not in self.new:
-                continue
-            writer.new_objects.append(registered)
-            while writer.new_objects:
-                obj = writer.new_objects.pop()
-                oid = obj._p_oid
-                # Serialize an object again if another object's `__getstate__` has changed it since.
-                if oid in done and not (obj._p_changed and self._saved):
-                    continue
-                done.add(oid)
-                if obj is not registered:
-                    for modified in connection.indexing.index_new_object(obj):
-                        if modified._p_oid in done:  # its record is missing the new index state
-                            done.remove(modified._p_oid)
-                            modified._p_changed = True
-                            writer.new_objects.append(modified)
-                record = connection.index_state.serialize(obj)
-                if connection.strict_checker is not None:
-                    connection.strict_checker.record_store(obj)
-                file = None
-                if isinstance(obj, blob.Blob):
-                    file = self._uncommitted_blob_file(obj)
-                    if file is None:  # a blob has no state except its data, which is unchanged
-                        obj._p_changed = False  # otherwise the blob's next change would not register it
-                        continue
-                yield obj, record, file
-                cache[oid] = obj
-                cache.update_object_size_estimation(oid, len(record))
-                obj._p_estimated_size = len(record)
-                if file is not None:
-                    obj._p_invalidate()  # on its next use, the blob looks up the new location of its file
-
-    def _iter_registered(self) -> Iterator[Persistent]:
-        """Yield the changed objects, including index nodes. The list may grow while they are being stored."""
-        position = count = 0
-        while (count := self._connection.indexing.update_from(self.registered, count)) > position:
-            yield self.registered[position]
-            position += 1
-
-    def _uncommitted_blob_file(self, obj: blob.Blob) -> str | None:
-        if not interfaces.IBlobStorage.providedBy(self._connection.snapshot.storage):
-            storage = self._connection.snapshot.storage.getName()
-            raise POSException.Unsupported(
-                f"cannot store a blob: {storage} was opened without a blob directory. Open it with a blob_dir"
-            )
-        if obj.opened():
-            raise ValueError(
-                f"{format_object(blob.Blob, obj._p_oid)} cannot be stored while it has an open file: close the "
-                "file first"
-            )
-        file: str | None = obj._uncommitted()
-        if file is None and obj._p_oid in self.new:  # its data was in a savepoint that has been discarded
-            raise POSException.StateLoadError(
-                f"{format_object(blob.Blob, None)} lost its data when its transaction was aborted or rolled "
-                "back: create a new blob"
-            )
-        return file
-
 
 def changes_same_cluster(transaction: Any, connection: CommittingConnection) -> bool:
     """Return whether an active transaction changes the connection's cluster, but not the connection's database."""
-    own = getattr(connection.snapshot.storage, "cluster", None)
+    own = connection.snapshot.storage.cluster if connection.snapshot.features.has_cluster else None
     if own is None or not own.limits.host_id or transaction.status != "Active":
         return False
-    storages = (
-        each._connection.snapshot.storage
-        for each in transaction._resources
-        if isinstance(each, TransactionChanges)
+    snapshots = (
+        each._connection.snapshot for each in transaction._resources if isinstance(each, TransactionChanges)
     )
-    clusters = [storage.cluster for storage in storages if hasattr(storage, "cluster")]
+    clusters = [each.storage.cluster for each in snapshots if each.features.has_cluster]
     changed = {each.cluster_id for each in clusters if each.limits.host_id == own.limits.host_id}
     return bool(changed) and own.cluster_id not in changed
 

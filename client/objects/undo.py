@@ -17,7 +17,7 @@ from raftstorage.proto.util.text import format_count
 from ..zodb import POSException
 from .error_context import MEMBERS_STEP, find_route, format_object, format_route
 from .history import undo_id
-from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, store_indexes
+from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, plan_indexes
 from .mvcc import current_serial
 from .record_kinds import is_collection_record, is_index_record
 
@@ -64,9 +64,9 @@ def undo(
     storage = snapshot.storage
     changed: dict[bytes, bytes] = {}
     root_tids = []
-    recomputes = hasattr(storage, "discard_pending")  # other storages undo index records like any other record
+    recomputes = snapshot.features.can_edit_pending  # other storages undo index records like any other record
     tids = list(tids)
-    if recomputes and hasattr(storage, "cluster") and includes_restore(storage.cluster, tids):
+    if recomputes and snapshot.features.has_cluster and includes_restore(storage.cluster, tids):
         recomputes, data.extension[RESTORE_MARK] = False, True
     tid = None
     storage.tpc_begin(data)
@@ -162,11 +162,12 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
     began = time.monotonic()
     while True:
         try:
-            indexes = store_indexes(database, storage, data, members, undone)
+            plan, indexes = plan_indexes(database, members, undone)
         # NotUnique, StillReferred, a value that cannot be indexed, or a collection whose class is missing
         except (ValueError, TypeError, POSException.StateLoadError) as error:
             raise POSException.UndoError(str(error)) from error
         try:
+            plan.send(storage, data)
             return indexes.union(storage.tpc_vote(data) or ())
         except POSException.ConflictError as error:
             if error.oid not in indexes or time.monotonic() - began > INDEX_RETRY_TIMEOUT_SECONDS:

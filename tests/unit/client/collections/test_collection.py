@@ -501,3 +501,4 @@ def test_code_in_a_record_is_not_executed(db: Database) -> None:
         set_index_state(connection.get(book._p_oid), INDEXED, book._p_oid + pickle.dumps(eval))
         with pytest.raises(pickle.UnpicklingError, match=r"builtins\.eval"):
             connection.root["books"].remove(connection.get(book._p_oid))
+        connection.abort()

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from persistent import Persistent
 from persistent.list import PersistentList
+from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
 
 
@@ -62,3 +63,55 @@ def test_aborted_change_to_the_default_value_is_discarded(directory: Path) -> No
         connection.root["herbie"].tags.append("beetle")
         connection.abort()
         assert connection.root["herbie"].tags == []
+
+
+@dataclass(eq=False)
+class Garage(Persistent):
+    tags: Any = field(default_factory=PersistentList)
+    nested: Any = field(default_factory=lambda: {"lists": PersistentList([PersistentList()])})
+
+
+@pytest.fixture
+def db():
+    with open_database("memory:") as db:
+        with db.transaction() as connection:
+            connection.root.garage = Garage.__new__(Garage)  # as stored before the fields existed
+            connection.savepoint()
+            connection.cache.minimize()
+        yield db
+
+
+@pytest.mark.parametrize("get", [lambda garage: garage.tags, lambda garage: garage.nested["lists"][0]])
+@pytest.mark.parametrize("event", ["evicted", "reloaded", "shared", "added"])
+def test_a_default_stays_with_its_owner(db, get, event):
+    with db.transaction() as connection:
+        value = get(connection.root.garage)
+        if event == "shared":
+            connection.root.shared = value
+        elif event == "added":
+            connection.add(value)
+        connection.savepoint()
+        connection.cache.minimize()
+        if event == "reloaded":
+            assert get(connection.root.garage) is value
+        value.append("used")
+    with db.at(db.storage.lastTransaction()) as connection:
+        assert get(connection.root.garage) == ["used"]
+
+
+def test_a_default_that_another_transaction_replaced_cannot_be_changed(db):
+    with db.transaction() as connection:
+        kept = connection.root.garage.tags
+        db.run(lambda other: other.root.garage.tags.append("theirs"))
+        connection.sync()
+        with pytest.raises(ConflictError, match="read the attribute again"):
+            kept.append("ours")
+
+
+def test_a_default_that_this_transaction_replaced_is_an_ordinary_object(db):
+    with db.transaction() as connection:
+        garage = connection.root.garage
+        old, garage.tags = garage.tags, None
+        connection.savepoint()
+        old.append("unrelated")
+        assert not garage._p_changed
