@@ -287,7 +287,7 @@ class IndexUpdater:
         """
         connection, oid = self._connection, number.to_bytes(8)
         try:
-            found = connection.get(oid)
+            found = connection.get_loaded(oid)
             if is_collection(found):
                 return found
             if isinstance(found, Broken) and is_collection_record(
