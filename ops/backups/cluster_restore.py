@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from itertools import groupby
 
 from raftstorage.client.backup.segment import Revision, TransactionHeader
@@ -12,10 +13,12 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.ops.ancestry import find_in_both, read_position
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.restore import restore_transactions
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
 #: Returns a context manager that yields the `on_progress` function for the restore of one database.
@@ -70,10 +73,13 @@ def restore_databases(
 
 def _find_position(source: RestorePoint, target: Cluster) -> bytes:
     """Return the target's latest tid, after checking that the restore can continue from it."""
-    last = target.read_point()
+    position = read_position(target)
+    last = position.last_tid
     if not target.site.accepts_writes:
         raise BackupError(f"cannot restore into {target.location}: it is a secondary or fenced site")
-    if last != Z64 and not (last <= source.point and _has_same_transaction(source, target, last)):
+    # The target's latest packs do not count, because `_has_earlier_records` finds what they have removed.
+    saved, find = source.archive.manifest.position, partial(find_in_both, source.archive, target)
+    if last > source.point or compare(position.at(last), saved, find) is not Ancestry.ANCESTOR:
         raise BackupError(
             f"cannot restore into {target.location}: it has other data. Nothing was changed there. Restore into "
             "an empty database, and keep applications away from it until the restore is complete"
@@ -116,18 +122,3 @@ def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> 
                 else:
                     missing.add(item.oid)
     return not missing
-
-
-def _has_same_transaction(source: RestorePoint, target: Cluster, tid: bytes) -> bool:
-    """Compare the records too, because the parts of a transaction over several databases have the same tid."""
-    archive = source.archive
-    parts = [part for part in archive.manifest.restore_chain(source.point) if part.after < tid <= part.last]
-    if not parts or not archive.segment(parts[0]).find_header(tid):
-        return False
-    items = archive.segment(parts[0]).items(tid, tid)
-    saved = {hash((item.oid, item.data)) for item in items if isinstance(item, Revision) and item.data}
-    pages = TransactionReader(target, tid, on_pack="raise").pages(tid, tid)
-    records = (record for page in pages for each in page.transactions for record in each.records)
-    return saved == {
-        hash((record.oid, record.data)) for record in records if record.data
-    }  # packs remove deletions
