@@ -102,6 +102,7 @@ class SimNode:
 
     tick_seconds = 0.05
     level = SUBSCRIPTIONS_LEVEL
+    reported_level = TIMELINE_FEATURE_LEVEL  # the highest feature level in its membership
     pack_wait_seconds = PACK_WAIT_SECONDS
 
     def __init__(
@@ -327,7 +328,7 @@ class SimNode:
         """Reconcile the membership as a leader does when all members support timeline ids."""
         for node, address in self._identity.members.items():
             self.members.record_member_info(
-                Member(node, address=address, instance=f"{node:032x}", version=TIMELINE_FEATURE_LEVEL)
+                Member(node, address=address, instance=f"{node:032x}", version=self.reported_level)
             )
         while True:
             await asyncio.sleep(RECONCILE_INTERVAL_SECONDS)

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.raft.membership import TIMELINE_FEATURE_LEVEL
 from raftstorage.node.versions import FEATURE_LEVEL
 
 from tests.simulation.fault_injector import FaultInjector
@@ -78,6 +77,7 @@ class SiteNetwork(Network):
 
 class SiteNode(SimNode):
     tick_seconds = 0.1  # slow ticks, because these runs are long
+    reported_level = FEATURE_LEVEL
 
     @property
     def level(self) -> int:  # type: ignore[override]
@@ -96,7 +96,7 @@ class SiteNode(SimNode):
         for member in () if membership.history else membership.members:
             if member.node_id not in self._identity.members:
                 instance = member.instance or f"{member.node_id:032x}"
-                self.members.record_member_info(replace(member, instance=instance, version=TIMELINE_FEATURE_LEVEL))
+                self.members.record_member_info(replace(member, instance=instance, version=FEATURE_LEVEL))
 
     def _open(self) -> None:
         """Open the node, and slow down its packs so that other events can happen during them."""
@@ -149,7 +149,7 @@ class Site:
         self.nodes = self.checker.nodes
         self.injector = FaultInjector(world, self.network, self.nodes, programs)
         self.operator = Operator(
-            world, self.nodes, self._admitted, f"{name}-new", len(self.founders), TIMELINE_FEATURE_LEVEL
+            world, self.nodes, self._admitted, f"{name}-new", len(self.founders), FEATURE_LEVEL
         )
         self.injector.change_members = self.operator.change
 
