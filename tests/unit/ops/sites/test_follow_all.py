@@ -1,0 +1,34 @@
+"""A follower of the old direction leaves the new primary's databases alone."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.ops.sites.follow_all import ClusterFollower
+from raftstorage.ops.sites.pairing import SiteDatabase
+from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
+
+
+@pytest.mark.parametrize(("is_secondary", "followed"), [(True, ["1", "new", "forced"]), (False, ["forced"])])
+def test_an_empty_database_is_a_replica_only_at_a_secondary_site(is_secondary, followed):
+    databases = [
+        SiteDatabase("", "1", "site", is_following=is_secondary),
+        SiteDatabase("n", "new", "site/new", is_empty=True),
+        SiteDatabase("f", "forced", "site/forced", has_unfenced_source=True),
+    ]
+    mock_catalog = Mock(list_databases=lambda: databases, read_timelines=lambda each: ({each.id}, False))
+    follower = ClusterFollower(mock_catalog, mock_catalog, Mock(), Mock(), Mock())
+    follower._start_follower = start = Mock()
+    assert follower._update() == []
+    assert [call.args[1].name for call in start.call_args_list] == followed
+
+
+def test_an_empty_database_does_not_follow_its_own_replica(opened):
+    primary, secondary = opened("primary"), opened("secondary")
+    Replicator(primary, secondary, "primary:1").begin()
+    reserve_as_secondary(primary, "secondary:1")
+    with pytest.raises(SiteRoleRefused, match="it replicates from this cluster"):
+        Replicator(secondary, primary, "secondary:1").begin()
+    assert not set_site_role(primary).following
