@@ -22,11 +22,15 @@ UNRECORDED = b""
 
 
 class Epoch(NamedTuple):
-    """An epoch's id, and the database's last tid and number of pack steps when the epoch began."""
+    """An epoch's id, and the database's last tid and number of pack steps when the epoch began.
+
+    `is_restored` means that the epoch's transactions were first committed elsewhere, and have kept their tids.
+    """
 
     id: bytes
     tid: bytes
     pack_steps: int
+    is_restored: bool = False
 
 
 class Position(NamedTuple):
@@ -44,16 +48,16 @@ class Position(NamedTuple):
 
     @classmethod
     def from_message(cls, message: pb.Position) -> Position:
-        epochs = tuple(Epoch(each.id, each.tid, each.pack_steps) for each in message.epochs)
+        epochs = tuple(Epoch(each.id, each.tid, each.pack_steps, each.is_restored) for each in message.epochs)
         return cls(message.last_tid or Z64, message.pack_steps, epochs)
 
     def to_message(self) -> pb.Position:
-        epochs = [pb.Epoch(id=each.id, tid=each.tid, pack_steps=each.pack_steps) for each in self.epochs]
+        epochs = [pb.Epoch(**each._asdict()) for each in self.epochs]
         return pb.Position(last_tid=self.last_tid, pack_steps=self.pack_steps, epochs=epochs)
 
-    def begin_epoch(self, epoch_id: bytes) -> Position:
+    def begin_epoch(self, epoch_id: bytes, *, is_restored: bool = False) -> Position:
         """Return the same state as the start of a new epoch."""
-        epochs = (*self.epochs, Epoch(epoch_id, self.last_tid, self.pack_steps))
+        epochs = (*self.epochs, Epoch(epoch_id, self.last_tid, self.pack_steps, is_restored))
         return self._replace(epochs=epochs[-MAX_EPOCHS:])
 
     def at(self, tid: bytes, pack_steps: int = 0) -> Position:
@@ -130,7 +134,7 @@ def compare(
         return by_epochs
     if copy.last_tid > source.last_tid:
         return Ancestry.AHEAD
-    if by_epochs is Ancestry.UNKNOWN and is_same_timeline and recorded.pack_steps and _has_all_epochs(source):
+    if is_same_timeline and recorded.pack_steps and _has_never_had(source, recorded.epochs):
         return Ancestry.DIVERGED  # the source was rolled back to before its first epoch, and has lost a pack
     # Look even if the epochs match: a machine that resumes from a memory snapshot stays in its epoch.
     presence = find(copy.last_tid)
@@ -158,6 +162,9 @@ def compare_epochs(copy: Position, source: Position) -> Ancestry:
         return Ancestry.ANCESTOR if is_reached else Ancestry.AHEAD
     if any(each.id == UNRECORDED for each in (*only_in_source, *only_in_copy[-1:])):
         return Ancestry.UNKNOWN
+    overlapping = [each for each in only_in_source if each.tid < copy.last_tid]
+    if overlapping and all(each.is_restored and copy.pack_steps <= each.pack_steps for each in overlapping):
+        return Ancestry.UNKNOWN  # after a rollback, a restore may have brought the lost transactions back
     return Ancestry.AHEAD if not only_in_source and _precedes(source, only_in_copy) else Ancestry.DIVERGED
 
 
@@ -170,5 +177,7 @@ def _is_recorded(position: Position) -> bool:
     return bool(position.epochs) and position.epochs[-1].id != UNRECORDED
 
 
-def _has_all_epochs(position: Position) -> bool:
-    return 0 < len(position.epochs) < MAX_EPOCHS and all(each.id != UNRECORDED for each in position.epochs)
+def _has_never_had(source: Position, epochs: tuple[Epoch, ...]) -> bool:
+    """Return whether the source's epoch history is complete, and has none of `epochs`."""
+    ids = {each.id for each in source.epochs}
+    return 0 < len(ids) < MAX_EPOCHS and ids.isdisjoint([UNRECORDED, *(each.id for each in epochs)])

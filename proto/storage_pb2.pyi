@@ -575,14 +575,16 @@ class Position(_message.Message):
     def __init__(self, last_tid: _Optional[bytes] = ..., pack_steps: _Optional[int] = ..., epochs: _Optional[_Iterable[_Union[Epoch, _Mapping]]] = ...) -> None: ...
 
 class Epoch(_message.Message):
-    __slots__ = ("id", "tid", "pack_steps")
+    __slots__ = ("id", "tid", "pack_steps", "is_restored")
     ID_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     PACK_STEPS_FIELD_NUMBER: _ClassVar[int]
+    IS_RESTORED_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     tid: bytes
     pack_steps: int
-    def __init__(self, id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., pack_steps: _Optional[int] = ...) -> None: ...
+    is_restored: bool
+    def __init__(self, id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., pack_steps: _Optional[int] = ..., is_restored: _Optional[bool] = ...) -> None: ...
 
 class StoredEpochs(_message.Message):
     __slots__ = ("known", "leader_id", "pack_steps")

@@ -728,13 +728,18 @@ def _encode_manifest(manifest: Manifest) -> bytes:
 
 
 def _encode_position(position: Position) -> dict[str, Any]:
-    epochs = [f"{each.id.hex()}:{each.tid.hex()}:{each.pack_steps}" for each in position.epochs]
+    epochs = [
+        f"{each.id.hex()}:{each.tid.hex()}:{each.pack_steps}:{each.is_restored:d}" for each in position.epochs
+    ]
     return {"last_tid": position.last_tid.hex(), "pack_steps": position.pack_steps, "epochs": epochs}
 
 
 def _decode_position(fields: dict[str, Any]) -> Position:
     rows = (each.split(":") for each in fields["epochs"])
-    epochs = tuple(Epoch(bytes.fromhex(id_), bytes.fromhex(tid), int(steps)) for id_, tid, steps in rows)
+    epochs = tuple(
+        Epoch(bytes.fromhex(id_), bytes.fromhex(tid), int(steps), restored == "1")
+        for id_, tid, steps, restored in rows
+    )
     return Position(bytes.fromhex(fields["last_tid"]), fields["pack_steps"], epochs)
 
 

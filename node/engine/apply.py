@@ -205,6 +205,7 @@ class Commits:
             self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
             changes.append(("meta", RESTORE_TID_KEY, seal(tid)))
         changed = self._reader.changed_oids(header) if header.pages else oids
+        self._epochs.enter_epoch(index, bool(transaction.tid), changes)
         return self._record_commit(index, transaction_id, tid, header.sealed(), changed, changes)
 
     def _record_commit(
@@ -224,7 +225,6 @@ class Commits:
             ("ids", transaction_id, seal(tid + order)),
             ("id_order", order, seal(transaction_id)),
         )
-        self._epochs.enter_epoch(index, changes)
         state = self._state
         if (
             not state.metered_from
@@ -291,6 +291,7 @@ class Commits:
         self._state.data_bytes += size
         current.update(dict.fromkeys(written, tid))
         header = seal(info.SerializeToString(deterministic=True))
+        self._epochs.enter_epoch(index, False, changes)
         return self._record_commit(index, transaction_id, tid, header, tuple(written), changes)
 
     def apply_fragment(self, index: int, fragment: pb.FragmentCommand, changes: list[Change]) -> ApplyResult:

@@ -54,21 +54,25 @@ class Epochs:
         changes.append(("meta", LEADER_ID_KEY, seal(leader_id)))
         return ApplyResult(index)
 
-    def enter_epoch(self, index: int, changes: list[Change]) -> None:
-        """Begin an epoch unless the database has one of this leader. Call this before a change takes effect."""
+    def enter_epoch(self, index: int, is_restored: bool, changes: list[Change]) -> None:
+        """Begin an epoch unless the latest is of this leader and kind. Call this before a change takes effect."""
         state = self._state
-        if self._leader_id == state.shared.leader_id or state.site_role.following:
+        if not state.shared.leader_id or state.site_role.following:
+            return
+        if self._leader_id == state.shared.leader_id and self._known.epochs[-1].is_restored == is_restored:
             return
         self._leader_id = state.shared.leader_id
         # One leader writes to many databases, and may write to a database again after a switchover and back.
         seed = self._leader_id + state.number.to_bytes(8, "big") + index.to_bytes(8, "big")
-        self._known = self.position.begin_epoch(hashlib.sha256(seed).digest()[:EPOCH_ID_BYTES])
+        self._known = self.position.begin_epoch(
+            hashlib.sha256(seed).digest()[:EPOCH_ID_BYTES], is_restored=is_restored
+        )
         self._store(changes)
 
     def count_pack_step(self, index: int, changes: list[Change]) -> int:
         """Record that a pack begins or removes garbage, and return the number of pack steps so far."""
         if self._state.shared.leader_id and not self._state.site_role.following:
-            self.enter_epoch(index, changes)
+            self.enter_epoch(index, any(each.is_restored for each in self._known.epochs[-1:]), changes)
             self._pack_steps += 1
             self._store(changes)
         return self._pack_steps

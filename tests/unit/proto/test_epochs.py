@@ -13,7 +13,7 @@ def tid(number):
 
 
 def position(last, pack_steps, *epochs):
-    return Position(tid(last), pack_steps, tuple(Epoch(name, tid(start), steps) for name, start, steps in epochs))
+    return Position(tid(last), pack_steps, tuple(Epoch(name, tid(start), *rest) for name, start, *rest in epochs))
 
 
 A, B = (b"a", 0, 0), (b"b", 10, 1)
@@ -29,6 +29,13 @@ CASES = {
     "lost pack": (position(10, 2, A), SOURCE, DIVERGED, DIVERGED),
     "lost epoch": (position(10, 1, A, (b"x", 10, 0)), SOURCE, DIVERGED, DIVERGED),
     "lost first epoch": (position(10, 1, (b"x", 10, 0)), position(20, 0, (b"y", 10, 0)), DIVERGED, DIVERGED),
+    "rolled forward": (position(15, 1, A), position(20, 1, A, (b"r", 10, 1, True)), ANCESTOR, UNKNOWN),
+    "rolled forward without a pack": (
+        position(15, 2, A),
+        position(20, 1, A, (b"r", 10, 1, True)),
+        DIVERGED,
+        DIVERGED,
+    ),
     "source lags": (SOURCE, SOURCE.at(tid(9)), AHEAD, AHEAD),
     "source lags by a pack": (SOURCE, SOURCE.at(tid(20)), AHEAD, AHEAD),
     "promoted while lagging": (position(9, 0, A), position(30, 2, A, B, (b"c", 8, 2)), DIVERGED, DIVERGED),

@@ -44,7 +44,7 @@ def test_an_epoch_begins_with_the_first_commit_or_pack_of_a_leader():
     engine.epochs.reload()
     write(engine, 7)
     last, pack_steps, epochs = engine.epochs.position
-    assert (last, pack_steps, [each[1:] for each in epochs]) == (p64(7), 1, [(p64(0), 0), (p64(6), 0)])
+    assert (last, pack_steps, [each[1:3] for each in epochs]) == (p64(7), 1, [(p64(0), 0), (p64(6), 0)])
 
 
 @pytest.mark.parametrize(("last", "inherited"), [(8, [b"a"]), (25, [b"a", b"b", UNRECORDED])])
