@@ -139,6 +139,11 @@ class ServerCall(Call):
         self.aborted = CallStatus(code, details, tuple(trailing_metadata))
         raise grpc.aio.AbortError
 
+    def set_code(self, code: grpc.StatusCode) -> NoReturn:
+        """End the call. Generated servicers call this for a method that they do not implement."""
+        self.aborted = CallStatus(code, "this node does not implement the method")
+        raise grpc.aio.AbortError
+
     def peer(self) -> str:
         """Return the caller's address as host:port."""
         return self._peer
