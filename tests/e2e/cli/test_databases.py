@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 import ZODB
@@ -203,3 +204,16 @@ def test_a_change_waits_for_the_next_leader(hosting: LocalCluster, nodes: str) -
         assert run("database", "create", "late", "--addresses", nodes) == "created late\n"
     finally:
         hosting.start(leader)
+
+
+def test_a_quota_is_set_listed_changed_and_removed(hosting: LocalCluster, nodes: str) -> None:
+    run("database", "create", "limited", "--quota", "10G", "--addresses", nodes)
+    assert re.search(r"^limited .* 0% of 10.0 GiB", run("database", "list", nodes), re.MULTILINE)
+    with urlopen(f"http://{hosting.metrics_address(hosting.leader(60))}/metrics", timeout=60) as page:
+        assert b'raftstorage_database_quota_used_bytes{database="limited"} 0.0' in page.read()
+    assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--addresses", nodes, status=1)
+    assert "invalid quota" in run("database", "quota", "limited=0", "--addresses", nodes, status=2)
+    assert list_databases(nodes)["limited"]["quota"] == 10 << 30
+    assert run("database", "quota", "limited=none", "--addresses", nodes) == "limited has no quota\n"
+    assert list_databases(nodes)["limited"]["quota"] == 0
+    run("database", "drop", "limited", "--yes", "--addresses", nodes)

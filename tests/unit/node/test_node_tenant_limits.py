@@ -1,0 +1,106 @@
+"""The limits on a tenant's requests, calls and buffers, and on the subscriptions that it may change."""
+
+from __future__ import annotations
+
+import logging
+import os
+from contextlib import closing
+
+import grpc
+import pytest
+from raftstorage.node.rpc import limits
+from raftstorage.node.service import server as node_server
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport.tls import client_access
+
+from tests.support.certificates import Authority
+from tests.support.in_process import SECONDS
+from tests.support.wire import WireSession
+from tests.unit.node.databases import Hosting, start_nodes
+
+MAX_CONNECTIONS = 20
+
+
+@pytest.fixture
+def hosting(tmp_path, monkeypatch):
+    """A node with the databases a and b. `hosting.access(role)` returns the credentials of a new caller."""
+    monkeypatch.setattr(node_server, "connection_limit", lambda: MAX_CONNECTIONS)
+    authority = Authority()
+
+    def access(role):
+        return client_access(authority.issue(tmp_path / os.urandom(4).hex(), role))
+
+    tls = authority.issue(tmp_path / "node", "peer")
+    with start_nodes(tmp_path, 1, tls=tls) as nodes, Hosting(nodes, access("operator")) as hosting:
+        hosting.catalog.create(["a", "b"])
+        hosting.access = access
+        yield hosting
+
+
+def open_session(hosting, role, name="a"):
+    return hosting.enter_context(closing(WireSession(hosting.channel(hosting.access(role)), name)))
+
+
+def test_a_request_is_limited_by_its_kind_and_a_message_by_its_method(hosting):
+    reader = open_session(hosting, "reader/a")
+    refusal = reader.call(subscribe={"name": "report", "trial": {"problem": "x" * 70_000}}).failure
+    assert "at most 65536" in refusal.message
+    assert (
+        "at most 65536"
+        in reader.call(commit={"transaction": bytes(100_000), "trace": "x" * 70_000}).failure.message
+    )
+    status = hosting.channel(hosting.access("reader/a")).unary_unary("/raftstorage.v1.Admin/Status")
+    for send in (lambda: reader.call(load_before={"oid": bytes(10 << 20)}), lambda: status(bytes(70_000))):
+        with pytest.raises(grpc.RpcError) as error:
+            send()
+        assert error.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_a_site_role_with_a_bad_field_is_refused(hosting):
+    writer = open_session(hosting, "writer/a")
+    for fields in ({"site": "x", "common": b"\1" * 9}, {"site": "\x1b[2J"}):
+        assert writer.call(stand={"stop": {"takeover": bytes(16), **fields}}).failure.reason == pb.INVALID
+
+
+def test_a_tenant_gets_half_of_the_connections(hosting):
+    channel = hosting.channel(hosting.access("reader/a"))
+    watches = []
+    with pytest.raises(grpc.RpcError, match="too many calls"):
+        for _ in range(MAX_CONNECTIONS):
+            next(watch := channel.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=SECONDS))
+            watches.append(watch)
+    assert len(watches) == MAX_CONNECTIONS // 2
+    assert open_session(hosting, "writer/b", "b").welcome.session
+
+
+def test_a_tenant_that_buffers_too_much_loses_its_largest_call(hosting, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_TENANT_BUFFER_BYTES", 1 << 20)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL_BYTES", 1 << 10)
+    large, small, unscoped = (open_session(hosting, role) for role in ("reader/a", "reader/a", "reader"))
+    with pytest.raises(grpc.RpcError) as error:
+        large.call(load_before={"oid": bytes(4 << 20)})
+    assert error.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert small.call(size=pb.Size()).HasField("size")
+    assert unscoped.call(load_before={"oid": bytes(4 << 20)}).failure.reason == pb.INVALID
+
+
+def test_only_its_owner_or_a_writer_removes_a_subscription(hosting):
+    roles = ("reader", "reader", "reader/a", "writer/a", "writer")
+    backup, other, reader, writer, operator = (open_session(hosting, role) for role in roles)
+
+    def can(session, name, **news):
+        return session.call(subscribe={"name": name, **news}).HasField("subscriptions")
+
+    assert can(reader, "backup", tid=bytes(8)) and can(backup, "backup", tid=bytes(8))
+    assert can(other, "backup", tid=bytes(8)) and not can(writer, "backup", tid=bytes(8))
+    assert not any(can(each, "backup", ends=True) for each in (other, reader, writer))
+    for owner, remover in ((backup, backup), (backup, operator), (reader, reader), (reader, writer)):
+        assert can(owner, "backup", tid=bytes(8)) and can(remover, "backup", ends=True)
+
+
+def test_debug_logging_omits_headers(hosting, caplog):
+    caplog.set_level(logging.DEBUG)
+    status = hosting.channel(hosting.access("reader")).unary_unary("/raftstorage.v1.Admin/Status")
+    with pytest.raises(grpc.RpcError, match="token is unknown"):
+        status(b"", metadata=[("authorization", "Bearer the-secret")])
+    assert "refused" in caplog.text and "the-secret" not in caplog.text
