@@ -37,6 +37,7 @@ from ..zodb.blob_updates import protect_zodb_blob
 from .blobs import TEMPORARY_BLOB_DIR, BlobOptions, BlobTransfer, refuse_blob_storage_wrapper
 from .commit import Committer
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
+from .hidden_references import HiddenReferences
 from .history import HistoryReader, TransactionIterator
 from .lifecycle import (
     BackgroundOpener,
@@ -186,6 +187,7 @@ class ClientStorage(ConflictResolvingStorage):
         if not read_only:
             commit_timeout = min(commit_timeout, MAX_TIMEOUT_SECONDS)
         self._committer = Committer(self, read_only)
+        self._hidden_references = HiddenReferences()
         limits: dict[str, int | str | None] = {
             "max_record_bytes": max_record_bytes,
             "max_transaction_bytes": max_transaction_bytes,
@@ -356,7 +358,8 @@ class ClientStorage(ConflictResolvingStorage):
         """
         self._committer.register_database(wrapper)
         super().registerDB(wrapper)
-        self._notifier.wrapper = wrapper
+        self._notifier.wrapper = self._hidden_references.wrapper = wrapper
+        self._hidden_references.mark_state(self, "registerDB")
 
     # ---- snapshots -------------------------------------------------------------------------------------
 
@@ -416,6 +419,7 @@ class ClientStorage(ConflictResolvingStorage):
             # storage is closed.
             if self.cluster.is_closed:
                 return
+            self._hidden_references.mark_state(self, "sync")
             if force and self._consistency != "snapshot":
                 self._catch_up(self._consistency)
             else:
@@ -572,6 +576,8 @@ class ClientStorage(ConflictResolvingStorage):
             InvalidRequest: The transaction's user, description or extension is too long.
             ClientDisconnected: The call waited for other commits, and the cluster has no leader.
         """
+        if tid is None:
+            self._hidden_references.mark_before_commit(self)
         self._committer.begin(transaction, tid, status)
 
     def store(self, oid: bytes, serial: bytes | None, data: bytes, version: str, transaction: Any) -> None:
@@ -750,7 +756,8 @@ class ClientStorage(ConflictResolvingStorage):
     ) -> None:
         """Copy all transactions of another storage in order, with their tids, metadata and blobs.
 
-        Records are copied unchanged. The copy continues after a failover.
+        Records are copied unchanged. The copy continues after a failover. If the source was packed, this
+        database is packed to the same point, without garbage collection, because earlier states are incomplete.
 
         Args:
             other: The source storage. It must have an `iterator` method.
@@ -881,7 +888,8 @@ class ClientStorage(ConflictResolvingStorage):
             stop: The last tid, inclusive. None continues to the latest transaction.
 
         Returns:
-            An iterator of transactions. Iterating over a transaction yields its records.
+            An iterator of transactions. Iterating over a transaction yields its records. Iteration raises
+            `ReadConflictError` if a concurrent pack goes past `stop`, because the result would be incomplete.
         """
         return self._history.iterator(start, stop)
 

@@ -179,14 +179,17 @@ def find_commit_snapshot() -> bytes | None:
 
 
 class CallingDatabase(NamedTuple):
-    """A `ZODB.DB`'s name, and the other databases of its multi-database by name."""
+    """A `ZODB.DB`'s name, the other databases of its multi-database by name, and the `ZODB.DB` itself."""
 
     name: str
     others: Mapping[str, Any]
+    db: Any
 
 
 def _describe_database(db: Any) -> CallingDatabase:
-    return CallingDatabase(db.database_name, {name: each for name, each in db.databases.items() if each is not db})
+    return CallingDatabase(
+        db.database_name, {name: each for name, each in db.databases.items() if each is not db}, db
+    )
 
 
 _LOCATION_UNCHECKED = "two databases with the same location are not detected"
@@ -195,7 +198,7 @@ _DATABASE_METHODS = (
     _Method(
         "ZODB.DB",
         "DB.__init__",  # the attributes are not set yet
-        lambda database_name, databases: CallingDatabase(database_name, databases or {}),
+        lambda self, database_name, databases: CallingDatabase(database_name, databases or {}, self),
         _LOCATION_UNCHECKED,
     ),
     _Method("ZODB.DB", "DB.pack", lambda self: _describe_database(self), _GC_UNSAFE),
