@@ -14,13 +14,12 @@ from typing import TYPE_CHECKING, Any
 from raftstorage.ops.errors import require_zodb
 from raftstorage.ops.terminal import echo
 from raftstorage.proto.databases import join_database, split_database
-from raftstorage.proto.sites import BACKUP_PREFIX, backup_location, is_backup
+from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
 from raftstorage.proto.transport.tls import client_access
 
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage, Database
     from raftstorage.client.cluster import Cluster
-    from raftstorage.ops.sites.sources import Source
 
 _URI_PREFIX = "raftstorage://"
 
@@ -140,12 +139,3 @@ class ClusterConnections(ExitStack):
         self.callback(cluster.close)
         cluster.open(timeout=self._connect_timeout)
         return cluster
-
-    def open_source(self, site: str, tls: Path | None = None) -> Cluster | Source:
-        """Open a replication source, either a cluster or a backup. `site` is a result of `normalize_site`."""
-        if not is_backup(site):
-            return self.open_cluster(site, tls)
-        from raftstorage.client.backup.locations import open_store
-        from raftstorage.ops.sites.sources import BackupSource
-
-        return BackupSource(open_store(site.removeprefix(BACKUP_PREFIX)))

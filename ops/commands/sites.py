@@ -93,7 +93,7 @@ def promote(
         ClusterConnections("raftstorage promote", wait_timeout, wait_timeout) as clusters,
         redirect_stdout(sys.stderr) if as_json else nullcontext(),
     ):
-        promote_database = partial(_promote_database, clusters, force=without_answer, gone=gone)
+        promote_database = partial(_promote_database, force=without_answer, gone=gone)
         try:
             if all_:
                 from raftstorage.ops.sites.promote_all import ClusterPromotion
@@ -111,9 +111,7 @@ def promote(
         print_json(result)
 
 
-def _promote_database(
-    clusters: ClusterConnections, cluster: Cluster, site: str, connect: Connect, *, force: bool, gone: bool
-) -> None:
+def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: bool, gone: bool) -> None:
     """Take the next step that the site role of one database calls for. `site` is --site, and may be empty."""
     from raftstorage.ops.sites.fencing import describe_distrust
 
@@ -141,7 +139,7 @@ def _promote_database(
         if is_backup(standing.site) and distrust:
             echo(f"warning: {standing.site} may have more transactions, but is not read: {distrust}", err=True)
         elif is_backup(standing.site):
-            following = _replicate_rest_of_backup(clusters, cluster, standing.site, following)
+            following = _replicate_rest_of_backup(cluster, standing.site, following)
         _promote_secondary(cluster, other, site, following, without_answer=force, gone=gone, connect=connect)
     elif standing.site:
         _fence_old_primary(cluster, other, site, standing, gone=gone)
@@ -193,14 +191,13 @@ def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Conn
     echo(f"this cluster accepts writes again. {site} may also accept writes, and the two sites will then diverge")
 
 
-def _replicate_rest_of_backup(
-    clusters: ClusterConnections, cluster: Cluster, backup: str, following: bytes
-) -> bytes:
+def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes) -> bytes:
     """Replicate the remaining transactions from the backup, and return the replication id to use from now on."""
     from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, Replicator
+    from raftstorage.ops.sites.sources import open_backup_source
 
     try:
-        follower = Replicator(clusters.open_source(backup), cluster, backup)
+        follower = Replicator(open_backup_source(backup), cluster, backup)
         following = follower.begin(following)
         follower.catch_up(refresh=True)
     except EXPECTED_ERRORS as error:
@@ -479,13 +476,14 @@ def _follow_database(
     """Replicate one database for as long as `is_wanted` returns True."""
     from raftstorage.client.cluster import Cluster
     from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
+    from raftstorage.ops.sites.sources import open_backup_source
 
     name, reach = "raftstorage follow", partial(_connect_briefly, site_tls, wait_timeout)
 
     def follow_until_replaced(cluster: Cluster, *, waits: bool) -> None:
         """Replicate until the source is replaced, as when a lost site is rebuilt at the same addresses."""
         with ClusterConnections(name, wait_timeout, YEAR_SECONDS if waits else wait_timeout) as there:
-            source = there.open_source(site, site_tls)
+            source = open_backup_source(site) if is_backup(site) else there.open_cluster(site, site_tls)
             follower = Replicator(source, cluster, site, beside, reach)
             if not waits:
                 follower.begin()

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import IO, Any
 
+from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import Item, PackEvent
 from raftstorage.client.backup.stores import Store, Unavailable
@@ -35,6 +36,7 @@ from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
+from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64, next_tid
 
 #: How often a caught-up secondary site reports a successful test restore to its source. A running site proves that
@@ -418,6 +420,11 @@ class BackupSource(Source):
 
     def report_progress(self, name: str, last: bytes, *, is_caught_up: bool) -> None:
         """Do nothing: a backup's retention does not depend on its readers."""
+
+
+def open_backup_source(site: str) -> BackupSource:
+    """Return the source for BACKUP_PREFIX followed by a location."""
+    return BackupSource(open_store(site.removeprefix(BACKUP_PREFIX)))
 
 
 def _convert_pack_event(pack: PackEvent, after: bytes) -> Iterator[pb.PackEvent]:
