@@ -16,7 +16,7 @@ from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import ClusterTimeout, JsonOption, duration_option
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
-from raftstorage.proto.databases import is_default_name, split_database
+from raftstorage.proto.databases import is_default_name, join_database, split_database
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.util.text import format_count, parse_size
@@ -274,10 +274,12 @@ def repair(
                 "afterwards",
                 err=True,
             )
-        archives = {folder: _open_backups(backup, folder) for folder in {each.blob.key.folder for each in defects}}
+        archives = _open_backups(backup, cluster, defects, wait_timeout)
         with ProgressBars().track_count("repairing", "blobs") as update:
             for done, each in enumerate(defects, 1):
-                is_repaired = repair_blob(store, each.blob, archives[each.blob.key.folder], dry_run=dry_run)
+                is_repaired = repair_blob(
+                    store, each.blob, archives.get(each.blob.key.folder, []), dry_run=dry_run
+                )
                 (repaired if is_repaired else lost).append(each)
                 update(done, len(defects))
     if as_json:
@@ -294,18 +296,31 @@ def repair(
         raise typer.Exit(1)
 
 
-def _open_backups(locations: Sequence[str], folder: str) -> list[Archive]:
-    """Open the backups that may have a database's blobs. A backup of all databases has a directory for each."""
+def _open_backups(
+    locations: Sequence[str], cluster: Cluster, defects: Sequence[Defect], wait_timeout: float
+) -> dict[str, list[Archive]]:
+    """Open the backups that may have the defective blobs, by the folder of their database."""
     from raftstorage.client.backup.locations import open_store
-    from raftstorage.client.backup.manifest import Archive
+    from raftstorage.client.cluster.connect import open_cluster
+    from raftstorage.ops.backups.backup_set import BackupSet
+    from raftstorage.ops.tier.cluster import TierCluster
+    from raftstorage.ops.tier.repair import find_backups
 
-    found = []
-    for location in locations:
-        candidates = (f"{location.rstrip('/')}/databases/{folder}", location)
-        archive = next((each for each in map(Archive, map(open_store, candidates)) if each.manifest.number), None)
-        if archive is None:
-            raise CommandError(f"{location}: there is no backup", 2)
-        found.append(archive)
+    sets = [BackupSet(open_store(each)) for each in locations if defects]
+    for backups in sets:
+        if not (backups.archive("").manifest.number or backups.list_ids()):
+            raise CommandError(f"{backups.store.name}: there is no backup", 2)
+    found = {}
+    for database in TierCluster(cluster).query().databases:
+        serials = [each.blob.key.serial for each in defects if each.blob.key.folder == database.folder]
+        if not database.name:
+            found[database.folder] = [backups.archive("") for backups in sets]
+        elif serials:
+            location = join_database(",".join(cluster.addresses), database.name)
+            with open_cluster(location, "blobs repair", wait_timeout) as named:
+                found[database.folder] = [
+                    each for backups in sets for each in find_backups(backups, named, serials)
+                ]
     return found
 
 

@@ -7,7 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -29,7 +29,7 @@ from raftstorage.ops.options import (
     timeout_option,
 )
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
-from raftstorage.proto.sites import is_backup
+from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
 from raftstorage.proto.transport.tls import client_access
 
@@ -447,6 +447,7 @@ def follow(
 
     follow_database = partial(_follow_database, site_tls=site_tls, beside=beside, wait_timeout=wait_timeout)
     if not all_:
+        _warn_of_backup_set(site)
         follow_database(site, to, is_wanted)
         return
     from raftstorage.client.cluster.catalog import Catalog
@@ -462,6 +463,16 @@ def follow(
     target = SiteCatalog(to, connect, wait_timeout)
     follower = ClusterFollower(source, target, connect, Catalog(to, timeout=wait_timeout), follow_database)
     follower.run(is_wanted, waits=bool(beside))
+
+
+def _warn_of_backup_set(site: str) -> None:
+    from raftstorage.client.backup.locations import open_store
+    from raftstorage.client.backup.stores import BackupError
+    from raftstorage.ops.backups.backup_set import is_backup_set
+
+    with suppress(BackupError):  # the replicator reports a store that cannot be read
+        if is_backup(site) and is_backup_set(open_store(site.removeprefix(BACKUP_PREFIX))):
+            echo("warning: replicating only the default database. For the others, use --all", err=True)
 
 
 @contextmanager

@@ -4,21 +4,46 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import IO
 
 import google_crc32c
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.cluster import Cluster
+from raftstorage.ops.ancestry import find_in_both, read_position
+from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore import download_blob
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload
+from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.stores.interface import Archived, Store
 from raftstorage.proto.tids import next_tid
 
 log = logging.getLogger(__name__)
 
 _AFTER_ALL_TIDS = b"\xff" * 8
+
+
+def find_backups(backups: BackupSet, database: Cluster, serials: Sequence[bytes]) -> list[Archive]:
+    """Return the backups at one location that may have a named database's blobs with these serials.
+
+    A database has another id at each site. A restored database also has another timeline, and so has to show that
+    it shares a transaction with a backup.
+    """
+    if not (ids := backups.list_ids()):
+        return [backups.archive("")]
+    if (own := backups.find_database(database)) is not None:
+        return [own]
+    position = read_position(database)
+
+    def is_related(archive: Archive) -> bool:
+        saved, find = archive.manifest.position, partial(find_in_both, archive, database)
+        results = (compare(saved.at(tid), position, find) for tid in sorted(set(serials)))
+        return next((each for each in results if each is not Ancestry.UNKNOWN), None) is Ancestry.ANCESTOR
+
+    return list(filter(is_related, map(backups.archive, ["", *ids])))
 
 
 def repair(store: Store, blob: OffloadedBlob, backups: Sequence[Archive], *, dry_run: bool = False) -> bool:

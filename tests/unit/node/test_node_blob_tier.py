@@ -19,6 +19,8 @@ from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.service import tier, tier_reader
 from raftstorage.ops.cli import app
+from raftstorage.ops.connect import ClusterConnections
+from raftstorage.ops.sites.promote import new_takeover_id, switch_over
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import NodeCannotRead, TierError
 from raftstorage.ops.tier.ownership import Ownership
@@ -419,6 +421,26 @@ def test_an_object_whose_reads_fail_is_found_and_repaired(site: Site, tmp_path: 
     assert "2 cannot be read" in site.blobs("verify", "--read", status=1)
     assert "repaired 2 objects" in site.blobs("repair", "--read", "--backup", tmp_path / "backup")
     assert (site.read("medium"), site.read("large")) == (MEDIUM, LARGE)
+
+
+@pytest.mark.parametrize("how", ["switchover", "restore"])
+def test_repair_finds_a_database_whose_id_has_changed(hosting: Hosting, tmp_path: Path, how: str) -> None:
+    site, backup = Site(hosting.addresses, tmp_path), tmp_path / "backup"
+    old, new = f"{site.addresses}/old", f"{site.addresses}/new"
+    hosting.catalog.create("old")
+    site.write("old", medium=MEDIUM)
+    run("backup", backup, "--from", site.addresses, "--all")
+    hosting.catalog.create("new")
+    if how == "restore":
+        run("restore", backup, "--storage", "old", "--to", new)
+    else:
+        with ClusterConnections("test", SECONDS, SECONDS) as clusters:
+            switch_over(clusters.open_cluster(old), clusters.open_cluster(new), old, new_takeover_id())
+    hosting.catalog.drop("old", force=True)
+    site.offload()
+    site.objects()[0].unlink()
+    assert "repaired 1 object" in site.blobs("repair", "--backup", backup)
+    assert site.read("medium", "new") == MEDIUM
 
 
 def test_a_mistyped_first_location_can_be_replaced(
