@@ -99,6 +99,12 @@
       </description>
     </key>
 
+    <key name="reservations" datatype=".parse_boolean" required="no">
+      <description>
+        After a conflict, make the retry reserve its objects and wait for its turn. On by default.
+      </description>
+    </key>
+
     <key name="read-ahead" datatype=".parse_count" required="no">
       <description>
         The maximum number of objects to prefetch when the client can predict the next loads. 0 disables

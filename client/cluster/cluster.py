@@ -686,7 +686,14 @@ class Cluster:
             self.invalidations.wait_for(newest, DELIVERY_TIMEOUT_SECONDS)
 
     def commit(
-        self, transaction_id: bytes, body: Body, *, voted_at: str = "", epoch: int | None = None, trace: str = ""
+        self,
+        transaction_id: bytes,
+        body: Body,
+        *,
+        voted_at: str = "",
+        epoch: int | None = None,
+        trace: str = "",
+        ticket: int = 0,
     ) -> bytes:
         """Commit a transaction exactly once, and return its tid.
 
@@ -696,16 +703,24 @@ class Cluster:
             voted_at: The address of the leader that holds the vote, or "" for a one-phase commit.
             epoch: The rollback epoch in which the transaction began.
             trace: The trace context to pass to the nodes.
+            ticket: See `Commit.ticket` in storage.proto.
 
         Raises:
             RequestRefused: The transaction was not committed.
             ClientDisconnected: The transaction was never sent.
             CommitOutcomeUnknown: The transaction was sent, but no node confirmed the outcome in time.
         """
-        return self._commit(transaction_id, body, voted_at, epoch, trace, self.commit_timeout)
+        return self._commit(transaction_id, body, voted_at, epoch, trace, self.commit_timeout, ticket)
 
     def _commit(
-        self, transaction_id: bytes, body: Body, voted_at: str, epoch: int | None, trace: str, timeout: float
+        self,
+        transaction_id: bytes,
+        body: Body,
+        voted_at: str,
+        epoch: int | None,
+        trace: str,
+        timeout: float,
+        ticket: int = 0,
     ) -> bytes:
         invalidations = self.invalidations
         current_epoch = invalidations.accepted_epoch
@@ -716,7 +731,7 @@ class Cluster:
             and self.context.clock() > self._catch_up.defer_after
         )
         invalidations.is_deferred |= defers
-        flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace, defers=defers)
+        flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace, defers=defers, ticket=ticket)
         try:
             event, address = self._run("finish" if voted_at else "commit", flow, epoch)
         except CommitOutcomeUnknown as unknown:

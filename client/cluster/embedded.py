@@ -49,7 +49,14 @@ class EmbeddedCluster(Cluster):
             raise self._embedded.unresponsive_error() from error
 
     def commit(
-        self, transaction_id: bytes, body: Body, *, voted_at: str = "", epoch: int | None = None, trace: str = ""
+        self,
+        transaction_id: bytes,
+        body: Body,
+        *,
+        voted_at: str = "",
+        epoch: int | None = None,
+        trace: str = "",
+        ticket: int = 0,
     ) -> bytes:
         """See `Cluster.commit`. If the node is in this process, the first attempt to finish a vote runs inline."""
         current_epoch, started = self.invalidations.accepted_epoch, time.perf_counter()
@@ -59,7 +66,7 @@ class EmbeddedCluster(Cluster):
         except OSError:
             event = _NO_RESPONSE
         if event is None:
-            return super().commit(transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace)
+            return super().commit(transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace, ticket=ticket)
         ended = time.perf_counter()
         if event.HasField("committed"):
             self.metrics.uncounted_finishes.append(ended - started)

@@ -698,10 +698,12 @@ class Replicas:
         *,
         joint: pb.Joint | None = None,
         defers: bool = False,
+        ticket: int = 0,
     ) -> Flow:
         """Return a flow that commits exactly once.
 
         `voted_at` is the leader that holds the vote, or "" if there is none. See `Finish.defers` for `defers`.
+        Only the first request of a one-phase commit carries `ticket`: see `Commit.ticket`.
         """
         known = self._invalidations.latest
         whole = partial(retry.commit_call, transaction_id, body, trace, known, joint=joint, defers=defers)
@@ -712,11 +714,12 @@ class Replicas:
                 timeout += body.parts.extra_timeout
         else:
             call = whole()
+            call.message.ticket = ticket
         return retry.leader_flow(
             self.context,
             call,
             timeout,
-            make_retry=whole if voted_at else None,
+            make_retry=whole if voted_at or ticket else None,
             start_at=voted_at,
             committing=True,
         )

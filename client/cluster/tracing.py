@@ -25,7 +25,7 @@ class Committer(Protocol):
     def call_leader(self, call: Call, *, epoch: int | None) -> tuple[pb.Event, str]: ...
 
     def commit(
-        self, transaction_id: bytes, body: Body, *, voted_at: str, epoch: int | None, trace: str
+        self, transaction_id: bytes, body: Body, *, voted_at: str, epoch: int | None, trace: str, ticket: int
     ) -> bytes: ...
 
 
@@ -51,9 +51,13 @@ class CommitTracer:
                 self._votes.popitem(last=False)
             return self._cluster.call_leader(call, epoch=epoch)
 
-    def commit(self, transaction_id: bytes, body: Body, *, voted_at: str = "", epoch: int | None = None) -> bytes:
+    def commit(
+        self, transaction_id: bytes, body: Body, *, voted_at: str = "", epoch: int | None = None, ticket: int = 0
+    ) -> bytes:
         with self.trace_commit(transaction_id, voted_at) as trace:
-            return self._cluster.commit(transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace)
+            return self._cluster.commit(
+                transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace, ticket=ticket
+            )
 
     @contextmanager
     def trace_commit(self, transaction_id: bytes, voted_at: str) -> Iterator[str]:

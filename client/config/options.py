@@ -50,6 +50,7 @@ OPTIONS: dict[str, Callable[[str], Any]] = {
     "wait_timeout": parse_duration,
     "commit_timeout": parse_duration,
     "commit_first": parse_boolean,
+    "reservations": parse_boolean,
     "consistency": parse_consistency,
     "cache_size": parse_size,
     "cache_path": str,

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, overload
 from persistent import Persistent
 from raftstorage.client.errors import StorageBusy
 from raftstorage.client.storage.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
+from raftstorage.client.storage.reservations import current_task, holds_reservation
 from transaction.interfaces import TransientError
 
 from ..zodb import POSException
@@ -78,16 +79,20 @@ class WorkerThread:
 
     Attributes:
         is_abandoned: True if a task was cancelled while it waited for this thread.
+        task: The task to which the thread's conflicts and reservations belong.
     """
 
     def __init__(self) -> None:
         self.is_abandoned = False
+        self.task: object = None
         self._executor = ThreadPoolExecutor(1, "raftstorage-transaction")
         self._job: Future[Any] | None = None  # the most recently submitted job
 
     def submit(self, function: Callable[..., Result], *arguments: Any) -> Future[Result]:
         """Queue a call of `function`, to run with a copy of the caller's context variables."""
-        self._job = job = self._executor.submit(contextvars.copy_context().run, function, *arguments)
+        context = contextvars.copy_context()
+        context.run(current_task.set, self.task)
+        self._job = job = self._executor.submit(context.run, function, *arguments)
         return job
 
     async def run(
@@ -192,7 +197,11 @@ class WorkerPool:
             ) from None
         thread = self._idle.pop() if self._idle else WorkerThread()
         thread.is_abandoned = False
-        scope = _TransactionScope()
+        thread.task = asyncio.current_task()
+        # The task that created this one may be waiting for it, so this task must not wait for its reservation.
+        if outer is not None and outer.is_open and holds_reservation(outer.task):
+            thread.task = outer.task
+        scope = _TransactionScope(thread.task)
         _current_scope.set(scope)
         try:
             yield thread
@@ -202,6 +211,7 @@ class WorkerPool:
             thread.call_when_idle(partial(self._release, thread, slots))
 
     def _release(self, thread: WorkerThread, slots: asyncio.Semaphore) -> None:
+        thread.task = None
         slots.release()
         self._idle.append(thread)
         if self._closed:
@@ -217,7 +227,8 @@ class WorkerPool:
 class _TransactionScope:
     """An open transaction, with a reserved slot so that one nested transaction need not wait for other tasks."""
 
-    def __init__(self) -> None:
+    def __init__(self, task: object) -> None:
+        self.task = task
         self.is_open = True
         self.slots = asyncio.Semaphore(1)
 

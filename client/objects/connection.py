@@ -288,6 +288,7 @@ class Connection:
         self.abandon_cursors()
         connections = list(self.connections.values())  # the primary connection comes first
         for each in connections:
+            each.snapshot.end_transaction()
             if not each.keeps_objects:
                 each.cache.incrgc()
             if each.transaction_manager is not None:
@@ -617,6 +618,7 @@ class Connection:
         """Advance the snapshot and trim the cache after a commit or abort. Part of ISynchronizer."""
         if self._changes is not None:  # Ctrl-C interrupted the abort of these changes
             self._changes.abort(transaction)
+        self.snapshot.end_transaction()
         if self.keeps_objects:
             return
         if self.strict_checker is not None:

@@ -18,6 +18,7 @@ from raftstorage.proto.tids import Z64, next_tid
 
 from ..storage.features import StorageFeatures
 from ..storage.guards import historical_read
+from ..storage.reservations import Reservation, reserve_for_retry
 from ..storage.snapshot_reader import SnapshotReader
 from ..zodb import POSException
 
@@ -40,9 +41,14 @@ class FairnessBackoff:
     winner would win every time. A winner therefore waits briefly for another transaction to change its objects,
     and stops doing so after a few fruitless waits. `count_contended` returns the number of commits for whose
     objects others have waited, which reveals contenders that have not won yet.
+
+    There is no backoff while `uses_reservations()` is true, because the leader then orders the retries.
     """
 
-    def __init__(self, count_contended: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self, count_contended: Callable[[], int] = lambda: 0, uses_reservations: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._uses_reservations = uses_reservations
         self._count_contended = count_contended
         self._contended_commits = 0
         self.waits_left = 0  # 0 means that there is no known contention
@@ -54,7 +60,7 @@ class FairnessBackoff:
 
     def record_conflict(self) -> None:
         """Enable the backoff, because a transaction had a conflict."""
-        self.waits_left = MAX_FRUITLESS_WAITS
+        self.waits_left = 0 if self._uses_reservations() else MAX_FRUITLESS_WAITS
 
     def record_commit(self, tid: bytes, oids: Iterable[bytes], committer: object | None) -> None:
         """Record a commit, and wake the winners whose objects it changed.
@@ -63,7 +69,7 @@ class FairnessBackoff:
         """
         if committer is not None and (contended := self._count_contended()) != self._contended_commits:
             self._contended_commits = contended
-            self.waits_left = max(self.waits_left, 1)
+            self.waits_left = 0 if self._uses_reservations() else max(self.waits_left, 1)
         if not self.waits_left:
             return
         changed = frozenset(oids)
@@ -113,7 +119,9 @@ class SnapshotManager:
         self._lock = threading.Lock()
         self._listeners: list[ref[CommitListener]] = []
         self.fairness = (
-            FairnessBackoff(lambda: storage.contended_commits) if self.features.has_cluster else FairnessBackoff()
+            FairnessBackoff(lambda: storage.contended_commits, lambda: storage.uses_reservations)
+            if self.features.has_cluster
+            else FairnessBackoff()
         )
         if not self.features.has_native_mvcc and self.features.has_register_db:
             storage.registerDB(self)
@@ -223,6 +231,9 @@ class Snapshot:
         tid: bytes = self.storage.tpc_finish(transaction)
         return tid
 
+    def end_transaction(self) -> None:
+        """Release what the transaction has reserved, after its commit or abort, or when its connection closes."""
+
     def check_valid(self) -> None:
         """Raise ReadConflictError if this snapshot's state no longer exists. Called before a commit."""
 
@@ -236,6 +247,7 @@ class _InvalidationSnapshot(Snapshot):
     def __init__(self, storage: Any, manager: SnapshotManager) -> None:
         super().__init__(storage, manager.features)
         self._manager = manager
+        self._reservation: Reservation | None = None
         self._lock = threading.Lock()
         self._changes: set[bytes] | None = set()
         self._last = b""  # tid of the latest invalidation
@@ -258,6 +270,8 @@ class _InvalidationSnapshot(Snapshot):
     def advance(self, sync: bool) -> Sequence[bytes] | None:
         if sync and self.features.has_sync:
             self.storage.sync()
+        if sync and self.features.has_cluster and self._reservation is None:
+            self._reservation = reserve_for_retry(self.storage.cluster)
         last = self.storage.lastTransaction()
         self._read_ahead_records.clear()
         with self._lock:  # an invalidation may have arrived since `lastTransaction`
@@ -284,6 +298,11 @@ class _InvalidationSnapshot(Snapshot):
         if self.features.has_batch_load:
             self._read_ahead_records |= self.storage.load_many_local(oids, self.before)
         self.prefetch(oids)
+
+    def end_transaction(self) -> None:
+        reservation, self._reservation = self._reservation, None
+        if reservation is not None:
+            reservation.release()
 
     def check_valid(self) -> None:
         # The cluster may have been rolled back, in which case the storage rejects loads from this snapshot.

@@ -35,7 +35,7 @@ OVERLOAD_REASONS = frozenset({pb.BUSY, pb.STORAGE_FULL})
 #: The client must resend the complete transaction, which is checked for conflicts again.
 VOTE_LOST_REASONS = frozenset({pb.UNKNOWN_VOTE, pb.LEASE_EXPIRED})
 #: A request rejected for one of these reasons has had no effect, and never will.
-NO_EFFECT_REASONS = OVERLOAD_REASONS | VOTE_LOST_REASONS | {pb.NOT_LEADER, pb.READ_ONLY}
+NO_EFFECT_REASONS = OVERLOAD_REASONS | VOTE_LOST_REASONS | {pb.NOT_LEADER, pb.READ_ONLY, pb.RESERVED}
 
 
 #: Descriptions for error messages of the calls whose names users would not recognize.
@@ -194,12 +194,14 @@ class Call(NamedTuple):
     size: int = 0
 
 
-def vote_call(transaction_id: bytes, body: Body) -> Call:
-    """Build the call for the first phase of committing `body`."""
+def vote_call(transaction_id: bytes, body: Body, ticket: int = 0) -> Call:
+    """Build the call for the first phase of committing `body`. See `Vote.ticket` in storage.proto."""
     if isinstance(body, LargeBody):
-        message = pb.Vote(transaction_id=transaction_id, transaction=body.header, parts=len(body.parts))
+        message = pb.Vote(
+            transaction_id=transaction_id, transaction=body.header, parts=len(body.parts), ticket=ticket
+        )
         return Call("vote", message, body.parts, body.size)
-    return Call("vote", pb.Vote(transaction_id=transaction_id, transaction=body), size=len(body))
+    return Call("vote", pb.Vote(transaction_id=transaction_id, transaction=body, ticket=ticket), size=len(body))
 
 
 def commit_call(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.routing.retry import error_after_send
@@ -17,12 +19,31 @@ from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .guards import check_commit_snapshot
 from .multidb import check_distinct_clusters
+from .reservations import begin_commit, record_lost_attempt
 from .restore import restore_all
-from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction
+from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction, VoteTurnedBack
+from .vote_wait import wait_for_turn
 
 #: A thread that has waited this long for the commit lock first checks that there is a leader. This is also the
 #: minimum timeout of that check.
 LEADER_CHECK_SECONDS = 2.0
+
+Result = TypeVar("Result")
+
+_committers: WeakValueDictionary[int, Committer] = WeakValueDictionary()
+_lock_order = itertools.count()
+
+
+def _list_commits_of_thread() -> list[tuple[Committer, Phase]]:
+    """Return this thread's commits in all storages, in the order in which they took their commit locks."""
+    commits = [
+        (each, phase)
+        for reference in _committers.valuerefs()
+        if (each := reference()) is not None
+        and (phase := each._phase) is not None
+        and each._owner is threading.current_thread()  # read this last: `begin` sets it first
+    ]
+    return sorted(commits, key=lambda commit: commit[0]._lock_number)
 
 
 def check_not_nested(owner: threading.Thread | None) -> None:
@@ -34,33 +55,52 @@ def check_not_nested(owner: threading.Thread | None) -> None:
         )
 
 
+def _mark_conflict(error: POSException.ConflictError) -> None:
+    """Record a conflict in this thread's commit in each database."""
+    for _, phase in _list_commits_of_thread():
+        phase.active.mark_conflict(error.oid or b"")
+
+
+def _release_resources(phase: Phase) -> None:
+    if (turn := phase.active.turn) is not None:
+        turn.release()
+    if phase.blobs is not None:
+        phase.blobs.drop()
+
+
 class Committer:
     """Admits one transaction of a storage at a time, and takes it through the phases of a commit.
 
     It exists before the storage is open, so that an abort, or a write to a read-only storage, never waits.
     """
 
-    def __init__(self, storage: Storage, read_only: bool) -> None:
+    def __init__(self, storage: Storage, read_only: bool, reservations: bool) -> None:
         self._storage = storage
+        self.uses_reservations = reservations
+        self.has_database = False
         self.is_read_only = read_only
         self.read_only_reason: tuple[str, ...] = ()
         self._commit_lock = threading.Lock()
         self._phase: Phase | None = None
         self._owner: threading.Thread | None = None  # the thread that began `_phase`
+        self._lock_number = 0  # orders the commit locks of one thread
+        self._suspended: dict[int, Phase] = {}  # commits that wait for a reservation, by `id` of the transaction
         self._last_leader_failure = -math.inf, ""  # time and message of the last failed leader check
-        #: Its attribute `epoch` is the rollback epoch in which this thread's transaction began.
+        #: Has the rollback `epoch` and the time (`began_at`) at which this thread's transaction began.
         self.thread_state = threading.local()
         self._is_checked = False  # whether `check_distinct_clusters` has found the storage's database
         self._aborts_failed_vote = False
+        _committers[id(self)] = self
 
     def register_database(self, wrapper: object) -> None:
         """Check the database that will commit through the storage. See `ClientStorage.registerDB`."""
         self._is_checked = check_distinct_clusters(self._storage)
         self._aborts_failed_vote = type(wrapper).__name__ == "MVCCAdapter"
+        self.has_database = True
 
     def detach_after_fork(self) -> None:
         """Forget the transaction that the parent process is committing."""
-        self._commit_lock, self._phase = threading.Lock(), None
+        self._commit_lock, self._phase, self._suspended = threading.Lock(), None, {}
 
     def begin(self, transaction: Any, tid: bytes | None, status: str | bytes) -> None:
         """Begin a two-phase commit."""
@@ -93,7 +133,12 @@ class Committer:
                 self._require_leader(waited)
             active = ActiveTransaction(self._storage, transaction, tid, status, epoch)
             active.message.snapshot = snapshot
-            self._owner = threading.current_thread()
+            ticket = begin_commit()
+            if self.uses_reservations and not tid:
+                active.ticket = ticket
+            active.committing_since = now = time.monotonic()
+            active.began_at = vars(self.thread_state).pop("began_at", now)
+            self._owner, self._lock_number = threading.current_thread(), next(_lock_order)
             self._phase = active
         except BaseException:
             if any(taken):
@@ -118,7 +163,7 @@ class Committer:
         """Send the transaction to the leader, which checks it for conflicts and locks its objects."""
         active = self.require_active(transaction)
         try:
-            self._phase = voted = active.vote()
+            self._phase = voted = self._take_turn(active, active.vote)
             voted.join_group()
         except BaseException:
             # ZODB never votes again, and calls tpc_abort only once: an interrupt there would leave the lock held.
@@ -126,6 +171,43 @@ class Committer:
                 self.abort(transaction)
             raise
         return voted.resolved or None
+
+    def _take_turn(self, active: ActiveTransaction, send: Callable[..., Result], *arguments: object) -> Result:
+        """Call `send`, which votes or commits. If a reservation turns it back, wait and call it again."""
+        try:
+            while True:
+                try:
+                    return send(*arguments)
+                except VoteTurnedBack:
+                    ticket, active.ticket = active.ticket, 0
+                if self._owner is threading.current_thread():
+                    wait_for_turn(_list_commits_of_thread(), ticket)
+        except POSException.ConflictError as error:
+            _mark_conflict(error)
+            raise
+
+    def suspend(self, phase: Phase) -> None:
+        """Release the commit lock without ending the commit. Either `resume` or `abort` must follow."""
+        if self._phase is phase:
+            self._suspended[id(phase.transaction)] = phase
+            self._phase = None; self._commit_lock.release()  # fmt: skip # noqa: E702
+
+    def resume(self, phase: Phase) -> None:
+        """Take the commit lock again. Raises StorageTransactionError if another thread has aborted the commit."""
+        taken: list[bool] = []  # see `begin`
+        try:
+            taken.extend(map(self._commit_lock.acquire, (True,)))
+            if self._suspended.pop(id(phase.transaction), None) is None:
+                raise POSException.StorageTransactionError(
+                    "cannot commit: the transaction was aborted while it waited for another transaction, for "
+                    "example because the database was closed. Nothing was committed"
+                )
+            self._owner, self._lock_number = threading.current_thread(), next(_lock_order)
+            self._phase = phase
+        except BaseException:
+            if taken:
+                self._commit_lock.release()
+            raise
 
     def finish(self, transaction: Any, func: Callable[[bytes], object]) -> bytes:
         """Commit a transaction after a successful `tpc_vote`."""
@@ -140,13 +222,17 @@ class Committer:
         except BaseException as error:
             if not isinstance(error, CommitOutcomeUnknown):
                 phase.abort()  # release the locks, which other transactions may be waiting for
+            if isinstance(error, POSException.ConflictError):
+                _mark_conflict(error)
+                self._record_if_lost(phase.active)
             raise
         finally:
             self._end_transaction()
 
     def commit_one_phase(self, transaction: Any, func: Callable[[bytes], object]) -> tuple[bytes, Sequence[bytes]]:
         """Commit in one phase, with a single round trip to the leader."""
-        committed = self.require_active(transaction).commit(func)
+        active = self.require_active(transaction)
+        committed = self._take_turn(active, active.commit, func)
         self._end_transaction()
         return committed
 
@@ -156,8 +242,19 @@ class Committer:
         if phase is not None and phase.transaction is transaction:
             try:
                 phase.abort()
+                self._record_if_lost(phase.active)
             finally:
                 self._end_transaction()
+        elif (phase := self._suspended.pop(id(transaction), None)) is not None:
+            phase.abort()
+            _release_resources(phase)
+
+    def _record_if_lost(self, active: ActiveTransaction) -> None:
+        """If the transaction ends in a conflict, make the thread's next transaction reserve its objects."""
+        cluster = self._storage.cluster
+        if active.conflict_oid is not None and self.uses_reservations and cluster.limits.reserves:
+            ended_at = time.monotonic() if active.turn is None else active.committing_since
+            record_lost_attempt(cluster, active.list_contended_objects(), active.began_at, ended_at)
 
     def current_transaction(self) -> Any:
         """Return the transaction that is being committed, or None."""
@@ -214,7 +311,7 @@ class Committer:
             phase, invalidations = self._phase, self._storage.cluster.invalidations
             if invalidations.held is not None:  # an exception has interrupted the commit's own cleanup
                 invalidations.release()
-            if phase is not None and phase.blobs is not None:
-                phase.blobs.drop()
+            if phase is not None:
+                _release_resources(phase)
         finally:  # both statements are on one line, so that no asynchronous exception can come between them
             self._phase = None; self._commit_lock.release()  # fmt: skip # noqa: E702

@@ -90,6 +90,7 @@ _RULES: dict[str, _Rule] = {
     "commit_timeout": _TIMEOUT,
     "consistency": _Rule(f"one of {', '.join(CONSISTENCIES)}", lambda value: value in CONSISTENCIES).or_none(),
     "commit_first": _FLAG,
+    "reservations": _FLAG,
     "pack_gc": _FLAG,
     "cache_size": _Rule("a number of bytes, 0 or more", _in_range(Real, 0), _is_number),
     "cache_path": _PATH,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -55,6 +56,7 @@ from .option_validation import MAX_TIMEOUT_SECONDS, validate_options
 from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS
+from .reservations import reserve_for_zodb_retry
 from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
 
 #: The environment variable that sets the default `zone`.
@@ -97,6 +99,8 @@ class ClientStorage(ConflictResolvingStorage):
         commit_first: Commit before the transaction's other resources, such as outgoing mail, so that a conflict
             after a failover does not repeat their work. This changes the order of locks: if transactions change
             several databases, use the same value for all storages in all processes.
+        reservations: After a conflict, make the thread's next transaction reserve the objects, so that it wins.
+            If false, this client neither makes reservations nor waits for those of other clients.
         pack_gc: Whether `pack` removes unreferenced objects by default. None removes them unless other databases
             may refer to them.
         cache_size: Size of the record cache in bytes. All connections share this cache.
@@ -160,6 +164,7 @@ class ClientStorage(ConflictResolvingStorage):
         commit_timeout: float = 60.0,
         consistency: Literal["snapshot", "latest", "linearizable"] | None = None,
         commit_first: bool = False,
+        reservations: bool = True,
         pack_gc: bool | None = None,
         cache_size: int = DEFAULT_BYTES,
         cache_path: str | os.PathLike[str] | None = None,
@@ -186,7 +191,7 @@ class ClientStorage(ConflictResolvingStorage):
         wait_timeout = min(wait_timeout, MAX_TIMEOUT_SECONDS)
         if not read_only:
             commit_timeout = min(commit_timeout, MAX_TIMEOUT_SECONDS)
-        self._committer = Committer(self, read_only)
+        self._committer = Committer(self, read_only, reservations)
         self._hidden_references = HiddenReferences()
         limits: dict[str, int | str | None] = {
             "max_record_bytes": max_record_bytes,
@@ -414,7 +419,8 @@ class ClientStorage(ConflictResolvingStorage):
             ClientDisconnected: A required leader or the invalidations did not arrive in time.
         """
         with zodb_errors():
-            self._committer.thread_state.epoch = self.cluster.invalidations.epoch
+            state = self._committer.thread_state
+            state.epoch, state.began_at = self.cluster.invalidations.epoch, time.monotonic()
             # A ZODB connection that was left open still calls `sync` whenever a transaction begins, even after the
             # storage is closed.
             if self.cluster.is_closed:
@@ -424,6 +430,12 @@ class ClientStorage(ConflictResolvingStorage):
                 self._catch_up(self._consistency)
             else:
                 self.cluster.invalidations.last_transaction()
+            reserve_for_zodb_retry(self.cluster)
+
+    @property
+    def uses_reservations(self) -> bool:
+        """Whether retries reserve their objects: the option `reservations` is on, and the nodes support it."""
+        return self._committer.uses_reservations and self.cluster.limits.reserves
 
     def catch_up(self) -> None:
         """Wait until `lastTransaction()` includes every commit acknowledged before this call.

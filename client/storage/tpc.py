@@ -9,13 +9,15 @@ import logging
 import os
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 from typing import Any, Protocol
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
 from raftstorage.client.routing.retry import error_after_send, vote_call
-from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, PARTS_LEVEL
+from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.records import record_class
 from raftstorage.proto.tids import Z64
 
 from ..cache import RecordCache
@@ -34,6 +36,7 @@ from .errors import (
     zodb_errors,
 )
 from .joint import GroupKey, VoteGroups, in_same_cluster
+from .reservations import Reservation
 from .snapshot_reader import SnapshotReader
 from .undo import ConflictResolver, Undo
 
@@ -47,6 +50,18 @@ NEW_ROOT = (
 )
 #: A transaction that exceeds either limit spools its records to a temporary file.
 MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS = 16 << 20, 50_000
+#: The modules of counters, whose conflicts are always merged, and of the index nodes of collections, which a
+#: commit recomputes after a conflict. Reserving these objects would delay other writers for nothing.
+SELF_RESOLVING_MODULES = frozenset({"BTrees.Length", "raftstorage.client.collections.index_trees"})
+
+
+class VoteTurnedBack(Exception):
+    """Another transaction's reservation holds an object. Nothing is locked, and the vote can be repeated."""
+
+
+def _raise_if_turned_back(error: ClusterError) -> None:
+    if isinstance(error, RequestRefused) and error.reason == pb.RESERVED:
+        raise VoteTurnedBack from None
 
 
 def as_bytes(text: str | bytes) -> bytes:
@@ -107,6 +122,11 @@ class ActiveTransaction:
     """
 
     blobs: PendingBlobs | None = None
+    ticket = 0  # see `Vote.ticket` in storage.proto
+    turn: Reservation | None = None  # set if the vote has waited for a reservation
+    #: Set if the application's transaction has a conflict: the oid, or b"" if the conflict is in another database.
+    conflict_oid: bytes | None = None
+    began_at = committing_since = 0.0  # in monotonic seconds
     _bytes = 0
     _has_body = False  # `message` may still contain the records of an earlier `build_body`
     _in_parts = False  # whether the latest `build_body` was allowed to split the body into parts
@@ -129,6 +149,11 @@ class ActiveTransaction:
         self._undo_bases: dict[bytes, bytes] = {}  # the serial that each undone object's record is based on
         # The oids whose conflicts were resolved. They outlast a failed vote, as the merged records do.
         self._resolved: dict[bytes, None] = {}
+
+    @property
+    def active(self) -> ActiveTransaction:
+        """The transaction itself, as in `VotedTransaction`."""
+        return self
 
     @property
     def _name(self) -> str:
@@ -175,7 +200,28 @@ class ActiveTransaction:
         # must fail.
         self._checks.setdefault(oid, serial)
 
+    def mark_conflict(self, oid: bytes) -> None:
+        """Record that the application's transaction has a conflict on `oid`, which may be in another database."""
+        self.conflict_oid = oid if oid in self.records or oid in self._checks else b""
+
+    def list_existing_objects(self) -> dict[bytes, bool]:
+        """Return up to MAX_RESERVED_OIDS existing objects, and whether each is written or only checked."""
+        records = self.records
+        written = (oid for oid in records if (records[oid].base_serial or Z64) != Z64)
+        oids = chain([self.conflict_oid] if self.conflict_oid else [], written, self._checks)
+        return {oid: oid in records for oid in islice(oids, MAX_RESERVED_OIDS)}
+
+    def list_contended_objects(self) -> dict[bytes, bool]:
+        """Like `list_existing_objects`, but only the objects on which a retry could lose a conflict."""
+        objects = self.list_existing_objects()
+        for oid in objects.keys() - self._checks.keys() - {self.conflict_oid or b""}:
+            found = record_class(self.records[oid].data)
+            if found is not None and found.module in SELF_RESOLVING_MODULES:
+                del objects[oid]
+        return objects
+
     def discard(self, oids: Iterable[bytes]) -> None:
+        self.conflict_oid = None  # the caller is handling the conflict
         for oid in oids:
             self._checks.pop(oid, None)
             self._resolved.pop(oid, None)
@@ -234,7 +280,7 @@ class ActiveTransaction:
 
         Conflicts are resolved in the client, because only the client has the application's classes, and the vote
         is then repeated. A transaction with an explicit tid is checked by the client instead of voting. Raises
-        ConflictError or ReadConflictError if a conflict cannot be resolved.
+        ConflictError or ReadConflictError if a conflict cannot be resolved, and VoteTurnedBack.
         """
         if self.restoring:
             settled = self._check_conflicts()
@@ -310,9 +356,10 @@ class ActiveTransaction:
                 return body, (), address
             try:
                 event, address = (cluster.tracing or cluster).call_leader(
-                    vote_call(self.transaction_id, body), epoch=self.epoch
+                    vote_call(self.transaction_id, body, self.ticket), epoch=self.epoch
                 )
             except ClusterError as error:
+                _raise_if_turned_back(error)
                 if not left or not self.prepare_retry(error):
                     raise to_zodb_error(error) from error
             else:
@@ -457,7 +504,7 @@ class VotedTransaction:
         self.transaction_id = active.transaction_id
         self.resolved = resolved
         self.blobs = active.blobs
-        self._active = active
+        self.active = active
         self._body = body
         self._voted_at = voted_at
 
@@ -470,6 +517,21 @@ class VotedTransaction:
             self.host_id = self.cluster.limits.host_id
             self._group = _votes.add(self.transaction, self)
 
+    def withdraw(self) -> None:
+        """Release the vote's locks at the leader until `repeat` is called."""
+        self.cluster.notify(self._voted_at, Call("abort", pb.Abort(transaction_id=self.transaction_id)))
+        # The leader refuses an aborted id. A new id is safe, because nothing was proposed under the old one.
+        self.transaction_id = self.active.transaction_id = os.urandom(16)
+
+    def repeat(self) -> None:
+        """Vote again after `withdraw`.
+
+        A new conflict raises even if it could be merged, because ZODB has already received the resolved oids.
+        """
+        self._body, conflicts, self._voted_at = self.active._send_vote()
+        if conflicts:
+            raise conflict_error(conflicts[0])
+
     def finish(self, callback: Callable[[bytes], object]) -> bytes:
         """Commit the transaction, and return its tid. `callback(tid)` runs before any thread sees the changes.
 
@@ -479,7 +541,7 @@ class VotedTransaction:
             ConflictError: The locks were lost in a failover or expired, and the objects have changed.
             CommitOutcomeUnknown: No node confirmed the outcome in time.
         """
-        storage, records = self.storage, self._active.records
+        storage, records = self.storage, self.active.records
         invalidations = storage.cluster.invalidations
         try:
             if (membership := self._group) is not None:
@@ -503,7 +565,7 @@ class VotedTransaction:
                 raise to_zodb_error(
                     unknown_outcome(self._joint_participants, error)
                     if self._joint_tid
-                    else error_after_send(error, self.transaction_id, self._body, self._active.epoch)
+                    else error_after_send(error, self.transaction_id, self._body, self.active.epoch)
                 ) from error
         except BaseException:
             invalidations.release()
@@ -517,21 +579,27 @@ class VotedTransaction:
 
     def _hold_invalidation(self) -> None:
         try:
-            self.cluster.invalidations.hold(self._active.records.keys())
+            self.cluster.invalidations.hold(self.active.records.keys())
         except ClusterError as error:
             raise to_zodb_error(error) from error
 
     def _commit(self) -> bytes:
         cluster = self.storage.cluster
+        ticket = 0 if self._voted_at else self.active.ticket
         for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             try:
                 return (cluster.tracing or cluster).commit(
-                    self.transaction_id, self._body, voted_at=self._voted_at, epoch=self._active.epoch
+                    self.transaction_id,
+                    self._body,
+                    voted_at=self._voted_at,
+                    epoch=self.active.epoch,
+                    ticket=ticket,
                 )
             except ClusterError as error:
-                if not left or not self._active.prepare_retry(error):
+                _raise_if_turned_back(error)
+                if not left or not self.active.prepare_retry(error):
                     raise to_zodb_error(error) from error
-                self._body, self._voted_at = self._active.build_body(), ""
+                self._body, self._voted_at, ticket = self.active.build_body(), "", 0
         raise AssertionError("unreachable: the last attempt returns or raises")
 
     def abort(self) -> None:
@@ -574,7 +642,7 @@ def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
             each._hold_invalidation()
         for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             participants = [
-                Participant(each.cluster, each.transaction_id, each._body, each._voted_at, each._active.epoch)
+                Participant(each.cluster, each.transaction_id, each._body, each._voted_at, each.active.epoch)
                 for each in votes
             ]
             try:
@@ -582,9 +650,9 @@ def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
                 break
             except ParticipantFailed as failed:
                 vote = votes[failed.position]
-                if not left or not vote._active.prepare_retry(failed.error):
+                if not left or not vote.active.prepare_retry(failed.error):
                     raise to_zodb_error(failed.error) from failed.error
-                vote._body = vote._active.build_body()
+                vote._body = vote.active.build_body()
                 for each in votes:
                     each._voted_at = ""
             except ClusterError as error:

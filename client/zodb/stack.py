@@ -175,6 +175,34 @@ def find_commit_snapshot() -> bytes | None:
     return _find(_TPC_BEGIN)
 
 
+class CommittingTransaction(NamedTuple):
+    """The data managers and the extension dictionary of an application's transaction."""
+
+    resources: list[Any]
+    extension: object
+
+
+_COMMIT_RESOURCES = _Method(
+    "transaction._transaction",
+    "Transaction._commitResources",
+    lambda self: CommittingTransaction(self._resources, self.extension),
+    "commits do not wait for the reservations of retries",
+)
+_SYNC: _Method[Any] = _Method(
+    "ZODB.mvccadapter", "MVCCAdapterInstance.sync", lambda self: self, "retries do not reserve their objects"
+)
+
+
+def find_committing_transaction() -> CommittingTransaction | None:
+    """Return the transaction that this thread is committing, or None."""
+    return _find(_COMMIT_RESOURCES)
+
+
+def find_syncing_adapter() -> Any:
+    """Return the MVCC adapter of the ZODB connection that is beginning a transaction in this thread, or None."""
+    return _find(_SYNC)
+
+
 # ---- databases --------------------------------------------------------------------------------------------------
 
 

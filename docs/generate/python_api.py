@@ -19,7 +19,8 @@ PACKAGES = (client, collections)
 INTERNAL_MEMBERS = {
     "BackupStorage": "latest_transactions revisions",
     "ChangeFeed": "on_commit on_unknown_changes",
-    "ClientStorage": "contended_commits detach_after_fork discard_pending get_pending_record load_many_local",
+    "ClientStorage": "contended_commits detach_after_fork discard_pending get_pending_record load_many_local "
+    "uses_reservations",
     "Collection": """
         add_pending_members attributes check_protected_references defaults finish_rebuild
         has_new_indexes held index_set indexed_values reindex repair_member update_class_name update_indexes

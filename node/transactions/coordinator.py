@@ -218,7 +218,8 @@ class Coordinator:
             engine.state.restore_tid and engine.commits.predates_restore(pb.Transaction.FromString(request.body))
         ):
             return False
-        return not self.reservations.entries and self._locks.try_acquire(request) is None
+        # Lock first: a reservation that arrives in between then waits for the lock.
+        return self._locks.try_acquire(request) is None and not self.reservations.entries
 
     def hold_vote(self, txn: PendingTransaction, now: float) -> None:
         """Keep a voted transaction and its locks until it is finished or its lease expires."""

@@ -53,6 +53,7 @@ ALL = """
   wait-timeout 2.5
   commit-timeout 7
   commit-first on
+  reservations off
   consistency linearizable
   cache-size 20MB
   cache-path /var/cache/records
@@ -91,6 +92,7 @@ def test_every_option_has_a_key_and_is_converted_for_the_constructor() -> None:
         "wait_timeout": 2.5,
         "commit_timeout": 7.0,
         "commit_first": True,
+        "reservations": False,
         "consistency": "linearizable",
         "cache_size": 20 << 20,
         "cache_path": "/var/cache/records",

@@ -1,0 +1,308 @@
+"""Retries reserve their objects at a real node, and other commits wait for them.
+
+Reservations last ten minutes here, so that only a release can end them.
+"""
+
+import asyncio
+import contextlib
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+import transaction
+import ZODB
+from BTrees.Length import Length
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage, open_async
+from raftstorage.client import open as open_database
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.objects.index_state import INDEX_MODULE
+from raftstorage.client.storage.tpc import SELF_RESOLVING_MODULES
+from zc.zlibstorage import ZlibStorage
+from ZODB.POSException import ConflictError
+
+from tests.support.in_process import Nodes
+
+APIS = {
+    "zodb": ZODB.DB,
+    "zlib": lambda storage, **options: ZODB.DB(ZlibStorage(storage), **options),
+    "open": open_database,
+}
+_names = (f"db{number}" for number in itertools.count())
+both_apis = pytest.mark.parametrize("api", ["zodb", "open"])
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with contextlib.closing(Nodes(tmp_path_factory.mktemp("node"), count=1, max_reservation_ms=600_000)) as nodes:
+        nodes.wait_for_features()
+        yield nodes
+
+
+class Site:
+    """Opens databases on the node, and observes its reservations."""
+
+    def __init__(self, nodes, stack, wait_for):
+        self._nodes, self._stack, self._wait_for = nodes, stack, wait_for
+        self._metrics = nodes.nodes[1].metrics
+        self.events = self._metrics.reservations
+        self.events.clear()
+
+    def create(self):
+        name = next(_names)
+        Catalog([self._nodes.addresses]).create([name])
+        return f"{self._nodes.addresses}/{name}"
+
+    def open(self, api, location=None, **options):
+        db = APIS[api](ClientStorage(location or self.create(), **options))
+        self._stack.callback(db.close)
+        with db.transaction() as connection:
+            if not connection.root():
+                connection.root().update({key: PersistentMapping(n=0) for key in "abc"}, length=Length())
+        return db
+
+    def in_thread(self, function, *arguments):
+        pool = ThreadPoolExecutor(1)
+        self._stack.callback(pool.shutdown, wait=False)
+        return pool.submit(function, *arguments)
+
+    def expect_reservations(self, count):
+        def measure():
+            return self._metrics.registry.get_sample_value(
+                "raftstorage_node_queue_items", {"queue": "reservations"}
+            )
+
+        self._wait_for(lambda: measure() == count, f"{count} reservations")
+
+
+@pytest.fixture
+def site(nodes, wait_for, monkeypatch):
+    monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
+    with contextlib.ExitStack() as stack:
+        site = Site(nodes, stack, wait_for)
+        yield site
+    site.expect_reservations(0)
+
+
+def connect(db, manager):
+    return db.open(manager) if isinstance(db, ZODB.DB) else db.connect(manager)
+
+
+def increment(db, key="a", resource=None):
+    with db.transaction() as connection:
+        connection.root()[key]["n"] += 1
+        if resource is not None:
+            connection.transaction_manager.get().join(resource)
+
+
+def lose(db, manager, connection, key="a"):
+    """Make the manager's transaction lose a conflict on `key` against another transaction of this thread."""
+    connection.root()[key]["n"] += 1
+    increment(db, key)
+    with pytest.raises(ConflictError):
+        manager.commit()
+    manager.abort()
+
+
+def begin_retry(db, explicit=False, prepare=lambda connection: None):
+    manager = transaction.TransactionManager(explicit)
+    manager.begin()
+    connection = connect(db, manager)
+    prepare(connection)
+    lose(db, manager, connection)
+    manager.begin()
+    return manager, connection
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("consistency", ["snapshot", "latest", "linearizable"])
+def test_retry_wins_while_a_rival_waits_without_the_commit_lock(site, api, consistency):
+    db = site.open(api, consistency=consistency)
+    manager, connection = begin_retry(db)
+    rival = site.in_thread(increment, db)
+    site.expect_reservations(2)
+    site.in_thread(increment, db, "b").result()
+    connection.root()["a"]["n"] += 1
+    manager.commit()
+    assert isinstance(rival.exception(), ConflictError)
+    assert site.events == {"granted": 2}
+    site.expect_reservations(0)
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("explicit", [False, True])
+@pytest.mark.parametrize("ending", ["abort", "commit", "close"])
+def test_transaction_that_only_reads_releases_its_reservation(site, api, explicit, ending):
+    db = site.open(api)
+    manager, connection = begin_retry(db, explicit)
+    rival = site.in_thread(increment, db)
+    site.expect_reservations(2)
+    getattr(connection if ending == "close" else manager, ending)()
+    rival.result()
+    site.expect_reservations(0)
+    connection.close()
+    increment(db)
+    assert site.events == {"granted": 2}
+
+
+@both_apis
+def test_thread_never_waits_for_itself_and_reserves_all_its_attempts(site, api):
+    location = site.create()
+    db, other = site.open(api, location), site.open(api, location, consistency="latest")
+    manager, connection = begin_retry(db)
+    increment(other)
+    lose(other, manager, connection, "b")
+    manager.begin()
+    assert site.events == {"granted": 2}
+    rivals = [site.in_thread(increment, other, key) for key in "ab"]
+    site.expect_reservations(3)
+    manager.abort()
+    assert [each.exception() for each in rivals] == [None, None]
+
+
+@both_apis
+def test_checked_objects_are_shared_and_counters_are_not_reserved(site, api):
+    def check_and_count(connection):
+        connection.root()["b"]._p_activate()
+        connection.readCurrent(connection.root()["b"])
+        connection.root()["length"].change(1)
+
+    def run_unrelated():
+        with db.transaction() as connection:
+            check_and_count(connection)
+
+    db = site.open(api)
+    manager, _connection = begin_retry(db, prepare=check_and_count)
+    site.in_thread(run_unrelated).result()
+    assert site.events == {"granted": 1}
+    writer = site.in_thread(increment, db, "b")
+    site.expect_reservations(2)
+    manager.abort()
+    writer.result()
+    assert INDEX_MODULE in SELF_RESOLVING_MODULES
+
+
+@both_apis
+@pytest.mark.parametrize("reason", ["option", "unknown resource"])
+def test_vote_that_cannot_wait_overrides(site, api, reason):
+    location = site.create()
+    db = site.open(api, location)
+    other = site.open(api, location, consistency="latest", reservations=reason != "option")
+    manager, _connection = begin_retry(db)
+    mock_resource = None if reason == "option" else mock.Mock(sortKey=lambda: "sql")
+    site.in_thread(increment, other, "a", mock_resource).result()
+    assert site.events == {"granted": 1}
+    manager.abort()
+
+
+@both_apis
+@pytest.mark.parametrize("reason", ["option", "late", "no begin"])
+def test_nothing_is_reserved(site, api, reason, monkeypatch):
+    if reason == "late":
+        monkeypatch.setattr("raftstorage.client.storage.reservations.RETRY_WINDOW_SECONDS", -1)
+    db, manager = site.open(api, reservations=reason != "option"), transaction.TransactionManager()
+    connection = connect(db, manager)
+    lose(db, manager, connection)
+    if reason == "no begin":
+        connection.root()["a"]["n"] += 1
+        manager.commit()
+    manager.begin()
+    assert not site.events
+
+
+@both_apis
+def test_idle_holder_expires(site, api, monkeypatch):
+    monkeypatch.setattr("raftstorage.client.routing.reservations.MAX_HOLD_SECONDS", 0.1)
+    db = site.open(api)
+    manager, _connection = begin_retry(db)
+    site.expect_reservations(0)
+    site.in_thread(increment, db).result()
+    assert site.events == {"granted": 1, "expired": 1}
+    manager.abort()
+
+
+@both_apis
+@pytest.mark.parametrize("holder_changes", ["b", "c"])
+def test_waiting_vote_releases_its_vote_in_another_database(site, api, holder_changes):
+    def change_both():
+        with second.transaction() as connection:
+            connection.root()["a"]["n"] += 1
+            connect(first, connection.transaction_manager).root()["b"]["n"] += 1
+
+    first, second = sorted((site.open(api), site.open(api)), key=lambda db: db.storage.sortKey())
+    manager, _connection = begin_retry(second)
+    rival = site.in_thread(change_both)
+    site.expect_reservations(3)
+    connect(first, manager).root()[holder_changes]["n"] += 1
+    manager.commit()
+    if holder_changes == "b":
+        assert isinstance(rival.exception(), ConflictError)
+    else:
+        rival.result()
+        assert first.storage.lastTransaction() == second.storage.lastTransaction()
+    assert site.events == {"granted": 3}
+
+
+@both_apis
+def test_retry_reserves_in_all_its_databases(site, api):
+    def change_other(connection):
+        connect(other, connection.transaction_manager).root()["b"]["n"] += 1
+
+    db, other = site.open(api), site.open(api)
+    manager, _connection = begin_retry(db, prepare=change_other)
+    assert site.events == {"granted": 2}
+    manager.abort()
+    site.expect_reservations(0)
+
+
+@both_apis
+def test_interrupted_wait_leaves_the_storage_usable(site, api):
+    db = site.open(api)
+    manager, connection = begin_retry(db)
+    with mock.patch("raftstorage.client.storage.reservations.reserve_flow", side_effect=KeyboardInterrupt):
+        assert isinstance(site.in_thread(increment, db).exception(), KeyboardInterrupt)
+    connection.root()["a"]["n"] += 1
+    manager.commit()
+    assert not db.storage._committer._suspended
+
+
+def test_reservation_belongs_to_the_task_and_its_children(site):
+    def change(connection):
+        connection.root()["a"]["n"] += 1
+
+    async def main():
+        async def lose_once():
+            async with db.transaction() as connection:
+                await connection.call(change)
+                await db.call(change)
+
+        async with await open_async(location) as db:
+            with pytest.raises(ConflictError):
+                await lose_once()
+            await asyncio.create_task(db.call(change))  # another task uses the same worker thread
+            assert not site.events
+            async with db.transaction():
+                await asyncio.create_task(db.call(change))
+                increment(db.database)  # blocks the holder's event loop
+            assert site.events == {"granted": 1}
+
+    location = site.create()
+    site.open("open", location)
+    asyncio.run(main())
+
+
+@both_apis
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_no_transaction_needs_a_third_attempt(tmp_path, site, api, is_embedded):
+    def work():
+        manager = transaction.TransactionManager()
+        counter = connect(db, manager).root()["a"]
+        for _ in range(20):
+            manager.run(lambda: counter.update(n=counter["n"] + 1), tries=2)
+
+    db = site.open(api, f"embedded:{tmp_path}" if is_embedded else None)
+    for each in [site.in_thread(work) for _ in range(6)]:
+        each.result()
+    with db.transaction() as connection:
+        assert connection.root()["a"]["n"] == 120
