@@ -75,6 +75,7 @@ nav:
   - Concepts:
       - Architecture: concepts/architecture.md
       - Consistency and isolation: concepts/consistency.md
+      - Conflicts and retries: concepts/conflicts.md
       - Guarantees and failure model: concepts/guarantees.md
       - Performance and sizing: concepts/performance.md
       - Comparison: concepts/comparison.md
