@@ -65,7 +65,7 @@ class HiddenReferences:
                 storage.getName(),
                 reason,
                 "Unless this client is read-only, it sets the keep-garbage mark. If no other database refers to "
-                "this one, collect garbage with `raftstorage pack --collect`",
+                "this database, collect garbage with `raftstorage pack --collect`",
             )
         return bool(self._reason)
 

@@ -179,7 +179,7 @@ def copy(
     with _value_errors_as_failures():
         if source.keeps_garbage() and not target.store_mark():
             outcome.notes.append(
-                f"other databases may refer to this one: never pack {target.name} with garbage collection "
+                f"other databases may refer to the source: never pack {target.name} with garbage collection "
                 "(`pack-gc false`), and run `raftstorage keep-garbage` after importing it into a cluster"
             )
         if start <= outcome.last:

@@ -87,7 +87,7 @@ class BucketStore:
 
     can_be_unmounted = False
     purpose = BLOB_STORE
-    #: Variables with this prefix replace those without it, so that one process can use two accounts or providers.
+    #: Variables with this prefix replace those without it, so that a process can use two accounts or providers.
     variable_prefix = ""
 
     def __init__(self, url: str, retry_policy: tuple[float, float, int] | None = None) -> None:

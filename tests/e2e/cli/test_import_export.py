@@ -314,7 +314,7 @@ def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster,
     assert done.returncode == 0
     assert f"exported: {401 - exported_count} transaction" in done.stdout
     assert list(transactions(out)) == list(transactions(path))
-    assert [each.name for each in disk_directory.glob("out*")] == ["out.fs"]
+    assert sorted(each.name for each in disk_directory.glob("out*")) == ["out.fs", "out.fs.position"]
 
 
 def test_corruption_is_reported_by_offset_and_exit_status(cluster: LocalCluster, disk_directory: Path) -> None:
