@@ -1,0 +1,56 @@
+"""Mutants of the checks that keep copies true to their source. The `lifecycle` model test must catch them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from types import ModuleType
+from typing import Any
+from unittest import mock
+
+from raftstorage.client.cluster import admin
+from raftstorage.node.engine.epochs import Epochs
+from raftstorage.ops.backups import restore, source_site
+from raftstorage.ops.sites import sources
+from raftstorage.proto.epochs import Position, compare
+
+
+def _compares_only_tids(module: ModuleType) -> AbstractContextManager[object]:
+    def without_epochs(copy: Position, source: Position, *arguments: Any, **options: Any) -> Any:
+        return compare(Position(copy.last_tid), source, *arguments, **options)
+
+    return mock.patch.object(module, "compare", without_epochs)
+
+
+@contextmanager
+def secondary_resumes_after_a_pack() -> Iterator[None]:
+    with _compares_only_tids(sources), mock.patch.object(Epochs, "source_rejection", return_value=""):
+        yield
+
+
+def backup_resumes_after_a_pack() -> AbstractContextManager[object]:
+    return _compares_only_tids(source_site)
+
+
+def restore_hides_a_gap() -> AbstractContextManager[object]:
+    return mock.patch.object(admin, "record_gap")
+
+
+def secondary_keeps_a_lost_pack() -> AbstractContextManager[object]:
+    return mock.patch.object(Epochs, "count_pack_step", return_value=0)
+
+
+def restore_reissues_oids() -> AbstractContextManager[object]:
+    return mock.patch.object(restore, "skip_issued_oids")
+
+
+#: Each mutant with a seed that catches it, and a part of the message.
+_CAUGHT = {
+    secondary_resumes_after_a_pack: (2, "the secondary site of"),
+    backup_resumes_after_a_pack: (2, "the backup of"),
+    restore_hides_a_gap: (7, "a restored copy of"),
+    secondary_keeps_a_lost_pack: (10, "lacks an object"),
+    restore_reissues_oids: (7, "issues an oid again"),
+}
+BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
+CAUGHT = {mutant.__name__: found for mutant, found in _CAUGHT.items()}

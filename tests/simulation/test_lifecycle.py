@@ -1,0 +1,47 @@
+"""Tests that every backup, secondary site and restored database holds a state that really existed, or refuses."""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections import Counter
+
+import pytest
+
+from tests.simulation.lifecycle.scenario import run_one
+from tests.simulation.mutants.lifecycle import CAUGHT
+
+SEED_COUNT = 20
+#: Every mutant must be caught within this number of seeds.
+SEEDS = 200
+
+
+@pytest.fixture(scope="module")
+def run():
+    """Run in a separate process, because a run patches client modules that threads of other tests may use."""
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        yield lambda *arguments: pool.apply(run_one, arguments)
+
+
+@pytest.mark.timeout(600)
+def test_copies_are_true_or_refuse(run):
+    outcomes = {seed: run(seed) for seed in range(SEED_COUNT)}
+    assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
+    counts = sum((each.counts for each in outcomes.values()), Counter())
+    for what in (
+        "refusals",
+        "rollbacks",
+        "recoveries",
+        "switchovers",
+        "failovers",
+        "offloads",
+        "in-place restores",
+    ):
+        assert counts[what], f"no run had any {what}"
+    assert run(0) == outcomes[0], "runs must be repeatable"
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", CAUGHT)
+def test_every_mutant_is_caught(run, name):
+    known_seed, message = CAUGHT[name]
+    assert any(message in run(seed, name).failure for seed in (known_seed, *range(SEEDS)))
