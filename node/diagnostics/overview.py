@@ -161,7 +161,8 @@ def format_database(database: DatabaseSummary) -> list[str]:
 def _format_quota(status: pb.DatabaseStatus) -> str:
     if not status.quota:
         return NO_VALUE
-    return f"{(status.bytes + status.offloaded_bytes) / status.quota:.0%} of {format_size(status.quota)}"
+    used = (status.bytes + status.offloaded_bytes) / status.quota
+    return f"{used:.0%} of {format_size(status.quota).replace('.0 ', ' ')}"
 
 
 def _build_statistics(

@@ -208,7 +208,7 @@ def test_a_change_waits_for_the_next_leader(hosting: LocalCluster, nodes: str) -
 
 def test_a_quota_is_set_listed_changed_and_removed(hosting: LocalCluster, nodes: str) -> None:
     run("database", "create", "limited", "--quota", "10G", "--addresses", nodes)
-    assert re.search(r"^limited .* 0% of 10.0 GiB", run("database", "list", nodes), re.MULTILINE)
+    assert re.search(r"^limited .* 0% of 10 GiB", run("database", "list", nodes), re.MULTILINE)
     with urlopen(f"http://{hosting.metrics_address(hosting.leader(60))}/metrics", timeout=60) as page:
         assert b'raftstorage_database_quota_used_bytes{database="limited"} 0.0' in page.read()
     assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--addresses", nodes, status=1)
