@@ -55,6 +55,7 @@ from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.server import GrpcServer
 from raftstorage.node.service.storage import SessionLimits, StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
+from raftstorage.node.service.warm_list import WarmListFiles
 from raftstorage.node.snapshots import ServeOptions, SnapshotFetcher, SnapshotStore
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
@@ -293,6 +294,7 @@ class Node:
         close.push_async_callback(self._fetcher.close)
         close.push_async_callback(installer.stop)
         close.push_async_callback(self._storage.close)
+        self._keep_warm_lists(close)
         await self._snapshots.start()
         await self._server.start()
         self._record_own_info()
@@ -351,6 +353,17 @@ class Node:
             await asyncio.gather(task, return_exceptions=True)
 
         close.push_async_callback(stop)
+
+    def _keep_warm_lists(self, close: AsyncExitStack) -> None:
+        """Restore the warm lists, and save them periodically and when the node stops."""
+        files = WarmListFiles(
+            self._directory.path / "warm",
+            lambda: {each.database_id: each.warm_list for each in self._storage.services.values()},
+        )
+        files.restore()
+        self.driver.on_catalog.append(files.restore)  # replaying the log may create more databases
+        close.push_async_callback(files.save)
+        self._start_background_task(files.run(), close)
 
     def _serve_snapshots(self, directory: NodeDirectory, close: AsyncExitStack) -> None:
         driver, peers = self.driver, self._peers

@@ -47,6 +47,8 @@ DATABASES_LEVEL = 12
 LARGE_CHUNKS_LEVEL = 12
 #: From this feature level on, merged packs collect garbage only if the pack with the latest tid does.
 PACK_MERGE_LEVEL = 12
+#: From this feature level on, every node keeps warm lists.
+WARM_LIST_LEVEL = 13
 #: The feature level that adds in-place restores.
 IN_PLACE_LEVEL = 13
 #: From this feature level on, a restore, a recovery and a forced promotion skip oids that may have been issued.
@@ -81,6 +83,11 @@ MAX_BACKUP_SITE_LAG_SECONDS = 120.0
 
 #: A node's default size limits, far above what applications normally write.
 MAX_RECORD_BYTES_DEFAULT, MAX_TRANSACTION_BYTES_DEFAULT = 128 << 20, 4 << 30
+
+#: Maximum number of siblings in one load.
+MAX_SIBLINGS = 128
+#: Maximum number of objects in a warm list, and in a client's report.
+MAX_WARM_OIDS = 8000
 
 #: Maximum number of objects in one reservation.
 MAX_RESERVED_OIDS = 5000

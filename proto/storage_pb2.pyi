@@ -76,7 +76,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "hold_writers", "tier", "reserve", "release", "check_blob_store")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -108,6 +108,8 @@ class Request(_message.Message):
     RESERVE_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CHECK_BLOB_STORE_FIELD_NUMBER: _ClassVar[int]
+    REPORT_LOADS_FIELD_NUMBER: _ClassVar[int]
+    GET_WARM_LIST_FIELD_NUMBER: _ClassVar[int]
     id: int
     hello: Hello
     load_before: LoadBefore
@@ -139,10 +141,12 @@ class Request(_message.Message):
     reserve: Reserve
     release: Release
     check_blob_store: CheckBlobStore
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ...) -> None: ...
+    report_loads: ReportLoads
+    get_warm_list: GetWarmList
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
-    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier")
+    __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier", "warm_list")
     ID_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +173,7 @@ class Event(_message.Message):
     RESERVED_FIELD_NUMBER: _ClassVar[int]
     WRITERS_HELD_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
+    WARM_LIST_FIELD_NUMBER: _ClassVar[int]
     id: int
     failure: Failure
     welcome: Welcome
@@ -195,7 +200,8 @@ class Event(_message.Message):
     reserved: Reserved
     writers_held: WritersHeld
     tier: TierReply
-    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., writers_held: _Optional[_Union[WritersHeld, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ...) -> None: ...
+    warm_list: WarmList
+    def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., writers_held: _Optional[_Union[WritersHeld, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ..., warm_list: _Optional[_Union[WarmList, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "takes_gathered", "catches_up", "database", "allows_fallback", "process_token", "name", "host", "process", "program")
@@ -374,16 +380,18 @@ class Failure(_message.Message):
     def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[Reason, str]] = ..., message: _Optional[str] = ..., oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., expected_serial: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., data: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., over_quota: _Optional[bool] = ...) -> None: ...
 
 class LoadBefore(_message.Message):
-    __slots__ = ("oid", "before", "at_least", "in_pieces")
+    __slots__ = ("oid", "before", "at_least", "in_pieces", "siblings")
     OID_FIELD_NUMBER: _ClassVar[int]
     BEFORE_FIELD_NUMBER: _ClassVar[int]
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     IN_PIECES_FIELD_NUMBER: _ClassVar[int]
+    SIBLINGS_FIELD_NUMBER: _ClassVar[int]
     oid: bytes
     before: bytes
     at_least: bytes
     in_pieces: bool
-    def __init__(self, oid: _Optional[bytes] = ..., before: _Optional[bytes] = ..., at_least: _Optional[bytes] = ..., in_pieces: _Optional[bool] = ...) -> None: ...
+    siblings: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, oid: _Optional[bytes] = ..., before: _Optional[bytes] = ..., at_least: _Optional[bytes] = ..., in_pieces: _Optional[bool] = ..., siblings: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class LoadSerial(_message.Message):
     __slots__ = ("oid", "serial", "at_least", "in_pieces", "piece")
@@ -400,18 +408,38 @@ class LoadSerial(_message.Message):
     def __init__(self, oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., at_least: _Optional[bytes] = ..., in_pieces: _Optional[bool] = ..., piece: _Optional[int] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("data", "serial", "next_serial", "piece", "next_piece")
+    __slots__ = ("data", "serial", "next_serial", "piece", "next_piece", "siblings")
     DATA_FIELD_NUMBER: _ClassVar[int]
     SERIAL_FIELD_NUMBER: _ClassVar[int]
     NEXT_SERIAL_FIELD_NUMBER: _ClassVar[int]
     PIECE_FIELD_NUMBER: _ClassVar[int]
     NEXT_PIECE_FIELD_NUMBER: _ClassVar[int]
+    SIBLINGS_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     serial: bytes
     next_serial: bytes
     piece: int
     next_piece: int
-    def __init__(self, data: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., next_serial: _Optional[bytes] = ..., piece: _Optional[int] = ..., next_piece: _Optional[int] = ...) -> None: ...
+    siblings: Records
+    def __init__(self, data: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., next_serial: _Optional[bytes] = ..., piece: _Optional[int] = ..., next_piece: _Optional[int] = ..., siblings: _Optional[_Union[Records, _Mapping]] = ...) -> None: ...
+
+class ReportLoads(_message.Message):
+    __slots__ = ("oids",)
+    OIDS_FIELD_NUMBER: _ClassVar[int]
+    oids: bytes
+    def __init__(self, oids: _Optional[bytes] = ...) -> None: ...
+
+class GetWarmList(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class WarmList(_message.Message):
+    __slots__ = ("oids", "delay_ms")
+    OIDS_FIELD_NUMBER: _ClassVar[int]
+    DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    oids: bytes
+    delay_ms: int
+    def __init__(self, oids: _Optional[bytes] = ..., delay_ms: _Optional[int] = ...) -> None: ...
 
 class LoadMany(_message.Message):
     __slots__ = ("oids", "before", "at_least", "follow", "into", "in_columns")

@@ -270,3 +270,8 @@ def format_tid_time(tid: bytes) -> str:
         return "?"
     second, fraction = divmod(parts, 10**digits)
     return f"{moment:%Y-%m-%dT%H:%M}:{second:02d}.{fraction:0{digits}d}Z"
+
+
+def split_oids(joined: bytes) -> list[bytes]:
+    """Split concatenated oids."""
+    return [joined[at : at + 8] for at in range(0, len(joined), 8)]

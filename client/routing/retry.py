@@ -344,6 +344,7 @@ def load_flow(
         less.CopyFrom(request)
         if unchanged_since is not None:
             less.at_least = unchanged_since(request.oid, request.at_least)
+            less.ClearField("siblings")  # the siblings may have changed after that tid
         return Call("load_before", less)
 
     call = new_tuple(Call, ("load_before", request, NO_PARTS, 0))

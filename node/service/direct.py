@@ -94,7 +94,8 @@ class _DirectStream:
         if call == "load_before":
             begun = perf_counter()
             load = request.load_before
-            if load.at_least <= server.engine.state.written_tid >= server.engine.sites.readable_from:
+            is_readable = load.at_least <= server.engine.state.written_tid >= server.engine.sites.readable_from
+            if is_readable and not load.siblings:
                 found = server.engine.reader.try_load(load.oid, load.before)
                 if found is not None:
                     session.idle_messages = 0

@@ -27,6 +27,8 @@ MAX_PAGE_BYTES = 16 << 20
 SLICE_BYTES = 1 << 20
 #: A larger record is read in several steps, and is never included in a LoadMany response.
 LARGE_RECORD_BYTES = 256 << 10
+#: Maximum size of the siblings in a response. The application waits for them, although it may not need them.
+MAX_SIBLING_BYTES = 128 << 10
 #: Objects that are looked up before yielding to the event loop, and objects per engine call.
 OBJECTS_PER_SLICE, OBJECTS_PER_LOOKUP = 64, 32
 
@@ -55,9 +57,17 @@ def load_before(engine: Engine, request: pb.LoadBefore) -> pb.Event | Steps:
         return pb.Event(record=pb.Record())
     if revision.data is None:
         return failure_event(pb.NO_SUCH_OBJECT, "the object was deleted", oid)
-    return pb.Event(
+    event = pb.Event(
         record=pb.Record(data=revision.data, serial=revision.serial, next_serial=revision.next_serial or b"")
     )
+    return _add_siblings(engine, request, event) if request.siblings else event
+
+
+def _add_siblings(engine: Engine, request: pb.LoadBefore, event: pb.Event) -> Steps:
+    many = pb.LoadMany(oids=request.siblings, before=request.before, in_columns=True)
+    found = yield from load_many(engine, many, MAX_SIBLING_BYTES)
+    event.record.siblings.CopyFrom(found.records)
+    return event
 
 
 def _large_before(engine: Engine, oid: bytes, large: RecordTooLarge, in_pieces: bool) -> Steps:
@@ -247,7 +257,7 @@ def current_records(engine: Engine, request: pb.CurrentRecords) -> Steps:
     return pb.Event(current=pb.CurrentPage(records=found, next=start, pack_version=pack_version))
 
 
-def load_many(engine: Engine, request: pb.LoadMany) -> Steps:
+def load_many(engine: Engine, request: pb.LoadMany, max_bytes: int = PAGE_BYTES) -> Steps:
     event = pb.Event(records=pb.Records())
     response = event.records  # filled in place, because assigning a submessage copies it
     before, follow = request.before, request.follow
@@ -284,7 +294,7 @@ def load_many(engine: Engine, request: pb.LoadMany) -> Steps:
                 continue
             data, serial, next_serial = revision.data, revision.serial, revision.next_serial or b""
         size += len(data) + 60
-        if size > PAGE_BYTES:
+        if size > max_bytes and found:
             break
         cost += len(data) >> 13
         found.append((oid, data, serial, next_serial))

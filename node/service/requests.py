@@ -25,6 +25,7 @@ from raftstorage.node.service.responses import (
 )
 from raftstorage.node.service.subscriptions import SubscriptionHandlers
 from raftstorage.node.service.tier import TierHandlers, check_blob_store, check_tier
+from raftstorage.node.service.warm_list import WarmList, check_report_loads
 from raftstorage.node.service.writes import WriteHandlers
 from raftstorage.node.transactions.errors import not_leader
 from raftstorage.node.transactions.reservations import ReservationQueue
@@ -44,6 +45,7 @@ class Components(NamedTuple):
     subscriptions: SubscriptionHandlers
     tier: TierHandlers
     reservations: ReservationQueue
+    warm_list: WarmList
 
 
 def _reads(find: Find) -> Callable[[Components], Handler]:
@@ -90,6 +92,8 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     ),
     "load_serial": RequestType(_reads(find.load_serial), validation.check_load_serial, record_metrics=count_load),
     "load_many": RequestType(_reads(find.load_many), validation.check_load_many),
+    "report_loads": RequestType(lambda node: node.warm_list.handle_report, check_report_loads),
+    "get_warm_list": RequestType(lambda node: node.warm_list.handle_get),
     "load_blob": RequestType(lambda node: node.tier.load_blob, validation.check_load_blob),
     "history": RequestType(_reads(find.history), validation.check_history),
     "current_records": RequestType(_reads(find.current_records), validation.check_current_records),

@@ -59,6 +59,7 @@ from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
 from raftstorage.node.service.subscriptions import SubscriptionHandlers, site_status
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.node.service.validation import MAX_BATCH, SessionLimits, batch_size_limit, check_hello, invalid
+from raftstorage.node.service.warm_list import WarmList
 from raftstorage.node.service.writes import MAX_DEFERRED_BYTES, DeferredRequests, WriteHandlers, coordinator_limits
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure_event
@@ -232,6 +233,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         )  # fmt: skip
         subscriptions = SubscriptionHandlers(driver, self._admission, level, clock)
         tier = TierHandlers(driver, self._reads, self.shared.tier_reader, level, clock, scarce, full_peers)
+        self.warm_list = WarmList()
         self._requests = build_handlers(
             Components(
                 self._reads,
@@ -241,6 +243,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 subscriptions,
                 tier,
                 self._coordinator.reservations,
+                self.warm_list,
             )
         )
         self.shared.add_service(self.number, self)

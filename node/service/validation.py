@@ -20,6 +20,7 @@ from raftstorage.proto import (
     MAX_METADATA_BYTES,
     MAX_PART_BYTES,
     MAX_PART_OBJECTS,
+    MAX_SIBLINGS,
     PARTS_LEVEL,
 )
 from raftstorage.proto import storage_pb2 as pb
@@ -112,6 +113,8 @@ def always_invalid(message: str) -> Callable[[object], pb.Failure]:
 
 
 def check_load_before(request: pb.LoadBefore) -> pb.Failure | None:
+    if len(request.siblings) > MAX_SIBLINGS or any(len(oid) != 8 for oid in request.siblings):
+        return invalid(f"a load may have at most {MAX_SIBLINGS} siblings, and each oid must have 8 bytes")
     return (
         _check_tids(request.at_least)
         or _check_eight_bytes("oid", request.oid)

@@ -137,6 +137,8 @@ def test_no_request_shows_or_changes_another_database(
         "read_barrier": {"all_databases": True},
         "tier": {},
         "hold_writers": {},
+        "report_loads": {},
+        "get_warm_list": {},
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
         "keep_garbage": {},
