@@ -15,10 +15,11 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from weakref import WeakMethod
 
 from prometheus_client import CollectorRegistry
 from raftstorage.client.errors import (
@@ -451,6 +452,16 @@ class Cluster:
         if self._closed:
             self.wake_loop()
 
+    def call_later(self, seconds: float, method: Callable[[], object]) -> None:
+        """Call a bound method on the event loop after `seconds`. The timer does not keep its object alive."""
+        reference = WeakMethod(method)
+
+        def call() -> None:
+            if (alive := reference()) is not None:
+                alive()
+
+        self._loop.call_soon_threadsafe(self._loop.call_later, seconds, call)
+
     def wake_loop(self) -> None:
         """Make the event loop run its scheduled calls. After `close`, the loop may have stopped."""
         run_in_loop(lambda: None)
@@ -500,15 +511,22 @@ class Cluster:
         return event
 
     def load(
-        self, oid: bytes, before: bytes, at_least: bytes, unchanged_since: retry.UnchangedSince | None = None
+        self,
+        oid: bytes,
+        before: bytes,
+        at_least: bytes,
+        unchanged_since: retry.UnchangedSince | None = None,
+        siblings: Sequence[bytes] = (),
     ) -> pb.Record:
         """Load an object's latest revision before `before` from any replica that has applied `at_least`.
 
-        `unchanged_since` can name an earlier tid that is sufficient for this object. Raises RequestRefused if the
-        replica refuses the load.
+        `unchanged_since` can name an earlier tid that is sufficient for this object. The replica may return the
+        records of `siblings` too. Raises RequestRefused if the replica refuses the load.
         """
         request = pb.LoadBefore()  # assigning the fields is faster than passing them to the constructor
         request.oid, request.before, request.at_least, request.in_pieces = oid, before, at_least, True
+        if siblings:
+            request.siblings.extend(siblings)
         flow = retry.load_flow(self.context, request, self.wait_timeout, unchanged_since)
         record = self._run("load_before", flow)[0].record
         if record.next_piece:
@@ -818,13 +836,19 @@ class Cluster:
         waiter: Waiter[pb.Event | None] = Waiter()
 
         def send() -> None:
-            connection = self._replicas.connections.get(address)
-            overtakes = predecessor is not None and predecessor.done and predecessor.wait(None) is None
-            if overtakes or connection is None or not connection.send(call, waiter.set_result):
+            if predecessor is not None and predecessor.done and predecessor.wait(None) is None:
                 waiter.set_result(None)
+            else:
+                self.send_from_loop(address, call, waiter.set_result)
 
         self._call_soon(send)
         return waiter
+
+    def send_from_loop(self, address: str, call: Call, callback: Callable[[pb.Event | None], None]) -> None:
+        """Like `post`, but for a caller on the event loop. `callback` receives the result."""
+        connection = self._replicas.connections.get(address)
+        if connection is None or not connection.send(call, callback):
+            callback(None)
 
     def describe_unreachable(self) -> str:
         """Return a list of the unreachable nodes and the reason for each, for use in an error message."""
