@@ -164,7 +164,7 @@ class LocalConnection(Connection):
             self.stream = None
             self._on_closed()
 
-    def check(self, now: float) -> None:
+    def check(self, now: float, *, is_needed: bool = False) -> None:
         """See `Connection.check`. An in-process node needs no liveness probe."""
         if self.stream is None:
             super().check(now)
