@@ -1,39 +1,67 @@
 """Applies random changes to a library: concurrent writers, savepoints, errors, undos, reverts, copies, packs and
-redeclared indexes.
+indexes that are declared, rebuilt and dropped in between.
 """
 
 from __future__ import annotations
 
 import random
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import transaction
+from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, Database, UndoError
-from raftstorage.client.collections import Collection, NotUnique, StillReferred, each
+from raftstorage.client.collections import Collection, NotUnique, StillReferred, each, nocase
+from raftstorage.client.collections.repair import rebuild
 from raftstorage.client.objects.index_state import entries_of
 from ZODB.POSException import POSKeyError
 
 from tests.unit.client.collections.library import Author, Book
 
 REFUSED = (ConflictError, NotUnique, StillReferred)
+OPTIONAL_INDEXES = ["published", nocase("title"), each("tags"), ("slug", "published")]
+
+
+class Shelf(Collection):
+    pass
+
+
+class Box(Persistent):
+    """Holds a collection. Its names are so short that the collection's class is at the start of its record."""
+
+    __module__ = "boxes"
+
+    def __init__(self, books: Any) -> None:
+        self.books = books
+
+
+sys.modules["boxes"] = SimpleNamespace(Box=Box)
 
 
 class Library:
-    """`step` makes one random change. `problems` must be empty after every step."""
+    """`step` makes one random change. `problems` must be empty after every step.
 
-    def __init__(self, db: Database, seed: int) -> None:
+    With an odd seed, the books are in a subclass of `Collection`. `declares` is the share of the steps that change
+    or rebuild indexes, and `bulk` is the number of books that some changes add at once.
+    """
+
+    def __init__(self, db: Database, seed: int, *, declares: float = 0.1, bulk: int = 100) -> None:
         self.db = db
         self.done: list[str] = []
         self._random = random.Random(seed)
         self._writers: list[tuple[Any, Any]] = []  # transaction managers and connections with uncommitted changes
         self._number = 0
+        self._declares, self._bulk = declares, bulk
+        self._class = Shelf if seed % 2 else Collection
         self._books: set[bytes] = set()
         with db.transaction() as connection:
             connection.root["authors"] = authors = Collection(Author, key="name")
-            connection.root["books"] = Collection(
+            connection.root["books"] = self._class(
                 Book,
                 key="isbn",
                 indexes=["author", "published", each("tags")],
@@ -65,7 +93,16 @@ class Library:
                 ]
                 if is_protected and book in books and book.author not in (None, *connection.root["authors"]):
                     found.append(f"{book} refers to an author who was removed")
-            return found
+            return found + list(self._wrong_answers(books))
+
+    def _wrong_answers(self, books: Any) -> Iterator[str]:
+        """Compare queries with the members' attributes. Unlike `check`, this covers indexes that are not ready."""
+        members = list(books)
+        for name in ("published", "title", "slug"):
+            if books.find().group_by(name).count() != Counter(getattr(book, name) for book in members):
+                yield f"the groups by {name} differ from the members"
+        if set(books.find(tags="t")) != {book for book in members if "t" in book.tags}:
+            yield "the matches of a tag differ from the members"
 
     def _known(self, connection: Any) -> Iterator[Any]:
         """Return all books that were ever members and still exist."""
@@ -76,8 +113,11 @@ class Library:
     def step(self) -> None:
         steps: list[Callable[[], object]] = [self._begin] * 3 + [self._change] * 4 + [self._commit] * 4
         step = self._random.choice([*steps, self._undo, self._undo, self._copy, self._revert, self._pack])
-        if self._random.random() < 0.05:
-            step = self._declare
+        if self._random.random() < self._declares:
+            step = self._random.choice([self._declare, self._rebuild, self._migrate])
+        self._take(step)
+
+    def _take(self, step: Callable[[], object]) -> None:
         self.done.append(step.__name__)
         try:
             step()
@@ -131,12 +171,11 @@ class Library:
                 tags = PersistentList(choose.choices("tuvw", k=choose.randint(0, 3)))
                 books.add(Book(self._number, f"word{choose.randint(0, 5)}", choose.choice(everyone), tags=tags))
                 continue
-            self._change_book(connection, book, choose.choice(everyone))
+            self._change_book(connection, book, choose.choice(everyone), choose.randrange(18))
 
-    def _change_book(self, connection: Any, book: Any, author: Any) -> None:
+    def _change_book(self, connection: Any, book: Any, author: Any, what: int) -> None:
         books, authors, lent = (connection.root[name] for name in ("books", "authors", "lent"))
         choose = self._random
-        what = choose.randrange(18)
         self.done.append(f"{what} of {book.isbn}")
         if what == 0:
             book.title = f"other word{choose.randint(0, 5)}"
@@ -179,7 +218,7 @@ class Library:
             connection.savepoint()
             connection.cache.minimize()
         elif what == 15:
-            connection.root["new"] = new = Collection(Book, key="isbn", indexes=["title"])
+            connection.root["new"] = new = self._class(Book, key="isbn", indexes=["title"])
             new.add(book)
         elif what == 16:
             book.slug = choose.choice("xyz")
@@ -188,11 +227,11 @@ class Library:
             except NotUnique:  # the application continues without the change
                 lent.discard(book)
         elif what == 17:  # enough to split index nodes
-            self._number += 100
+            self._number += self._bulk
             tags = PersistentList("m")
             books.update(
                 Book(number, f"many {number % 7}", author, tags=tags)
-                for number in range(self._number - 99, self._number + 1)
+                for number in range(self._number - self._bulk + 1, self._number + 1)
             )
 
     # ---- history operations --------------------------------------------------------------------------------
@@ -201,8 +240,8 @@ class Library:
         tids = [each.tid for each in self.db.undo_log(0, -8) if each.tid > self._first]
         return self._random.choice(tids) if tids else None
 
-    def _undo(self) -> None:
-        if tid := self._some_transaction():
+    def _undo(self, tid: bytes | None = None) -> None:
+        if tid := tid or self._some_transaction():
             try:
                 self.db.undo(tid)
             except UndoError:
@@ -216,19 +255,51 @@ class Library:
 
     def _copy(self) -> None:
         with self.db.transaction() as connection:
-            connection.root["copy"] = connection.copy(connection.root["books"])
+            connection.add(box := Box(connection.root["books"]))
+            connection.root["copy"] = connection.copy(box).books
 
     def _declare(self) -> None:
-        """Redeclare the indexes, possibly dropping or adding an index."""
+        """Drop and add indexes. The text index may move to other attributes."""
+        choose = self._random
         with self.db.transaction() as connection:
             connection.root["books"].declare(
                 key="isbn",
-                indexes=["author", each("tags"), *self._random.sample(["published", "title", "price"], 2)],
-                text=["title"],
+                unique=choose.choice([[], [], ["slug"]]),
+                indexes=["author", *choose.sample(OPTIONAL_INDEXES, choose.randint(0, 4))],
+                text=choose.sample(["title", "slug", "blurb"], choose.randint(0, 2)),
                 protects=["author"],
             )
-        with self.db.transaction() as connection:
-            connection.root["books"].rebuild()
+
+    def _rebuild(self) -> None:
+        """Rebuild the indexes, with other steps during the rebuild's transactions."""
+
+        def run(function: Callable[[Any], Any]) -> Any:
+            def interleave(connection: Any) -> Any:
+                if self._random.random() < 0.25:
+                    self._take(
+                        self._random.choice([self._begin, self._commit, self._commit, self._undo, self._declare])
+                    )
+                return function(connection)
+
+            return self.db.run(interleave, tries=20)
+
+        rebuild(run, self.db.run(lambda connection: connection.root["books"]._p_oid))
+
+    def _migrate(self) -> None:
+        """Declare and rebuild, after an edit of one attribute that is then undone or is not yet committed."""
+        manager = transaction.TransactionManager()
+        with self.db.connect(manager) as connection:
+            manager.begin()
+            if book := connection.root["books"].find().first():
+                self._change_book(connection, book, None, self._random.choice([0, 1, 4]))
+            if is_undone := book and self._random.random() < 0.5:
+                manager.commit()
+            tid = self.db.undo_log(0, 1)[0].tid if is_undone else None
+            self._declare()
+            self._rebuild()
+            manager.commit()
+        if tid:
+            self._undo(tid)
 
     def _pack(self) -> None:
         if not self._writers:
