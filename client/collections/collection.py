@@ -494,11 +494,14 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
     def rebuild(self) -> None:
         """Repair the indexes and fill new indexes, in separate transactions, while other clients keep working.
 
+        Members that predate an automatic key are numbered.
+
         A text index with an older tokenizer is converted. Older releases cannot search or update it afterwards. In
         a migration step, the rebuild runs after the step's own changes have been committed.
 
         Raises:
             NotUnique: Members have the same value in a unique index. This is raised after all other work is done.
+            TypeError: A member has no key, or a value that cannot be indexed.
             ConnectionStateError: The connection has uncommitted changes, or the collection is not in a database.
         """
         connection = self._connection

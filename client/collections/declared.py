@@ -225,7 +225,7 @@ def is_left_to_rebuild(index: AnyIndex, state: Mapping[str, Any], recorded: Any)
     try:
         index.indexed_value(state)
     except TypeError:
-        return recorded is None or (index.kind == REQUIRED and has_none(recorded))
+        return not recorded or (index.kind == REQUIRED and has_none(recorded))
     return recorded is None and index.is_unique
 
 

@@ -101,9 +101,9 @@ def _remove_entries(index_set: IndexSet, member_id: int, before: IndexEntries, a
             for key in as_keys(before[name]):
                 tree.discard((*key, member_id))
         elif issubclass(kind, Uniques):
-            key = unique_key(before[name], member_id)
-            if tree.get(key) == member_id:
-                del tree[key]
+            for value in as_keys(before[name]):  # The entry may be left from an `each` index of the same name.
+                if tree.get(key := unique_key(value, member_id)) == member_id:
+                    del tree[key]
         else:  # text index: most words survive an edit, so keep their entries
             stay = word_weights(after.get(name, ()), tree.tokenize) if after is not None else ()
             for word in word_weights(before[name], tree.tokenize):

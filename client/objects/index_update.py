@@ -210,7 +210,7 @@ class IndexUpdater:
             set_entries(member, now)
 
     def defer(self, collection: int, delta: IndexDelta) -> None:
-        """Queue the delta of a newly added member that is not yet in all indexes."""
+        """Queue the delta of a member that is being added or removed. The caller updates the other indexes."""
         oid = delta[0]._p_oid
         self._deltas.setdefault(collection, {})[int.from_bytes(oid)] = delta
         self._touched.add(oid)

@@ -149,6 +149,13 @@ def test_members_that_do_not_fit_a_new_index_remain_usable(db, earlier, later):
     run(db, use)
 
 
+def test_an_index_of_items_can_become_a_unique_index_of_tuples(db):
+    run(db, lambda things: things.update(Thing(path=path) for path in [(1, 2), (2, 1)]))
+    declare(db, indexes=[each("path")])
+    declare(db, unique=["path"])
+    assert run(db, lambda things: things.find(path=(1, 2)).count()) == 1
+
+
 def test_a_new_key_applies_to_new_members_at_once(db):
     declare(db, key="number", rebuild=False)
     run(db, lambda things: things.add(Thing(number=1)))
