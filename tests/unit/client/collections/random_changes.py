@@ -258,14 +258,14 @@ class Library:
             connection.add(box := Box(connection.root["books"]))
             connection.root["copy"] = connection.copy(box).books
 
-    def _declare(self) -> None:
-        """Drop and add indexes. The text index may move to other attributes."""
+    def _declare(self, counts: range = range(5)) -> None:
+        """Declare a number of optional indexes that is in `counts`. The text index may move to other attributes."""
         choose = self._random
         with self.db.transaction() as connection:
             connection.root["books"].declare(
                 key="isbn",
                 unique=choose.choice([[], [], ["slug"]]),
-                indexes=["author", *choose.sample(OPTIONAL_INDEXES, choose.randint(0, 4))],
+                indexes=["author", *choose.sample(OPTIONAL_INDEXES, choose.choice(counts))],
                 text=choose.sample(["title", "slug", "blurb"], choose.randint(0, 2)),
                 protects=["author"],
             )
@@ -286,7 +286,9 @@ class Library:
         rebuild(run, self.db.run(lambda connection: connection.root["books"]._p_oid))
 
     def _migrate(self) -> None:
-        """Declare and rebuild, after an edit of one attribute that is then undone or is not yet committed."""
+        """Drop indexes, and declare them again after an edit that is then undone or is not yet committed."""
+        self._declare(range(1))
+        self._rebuild()
         manager = transaction.TransactionManager()
         with self.db.connect(manager) as connection:
             manager.begin()
@@ -295,7 +297,7 @@ class Library:
             if is_undone := book and self._random.random() < 0.5:
                 manager.commit()
             tid = self.db.undo_log(0, 1)[0].tid if is_undone else None
-            self._declare()
+            self._declare(range(3, 5))
             self._rebuild()
             manager.commit()
         if tid:

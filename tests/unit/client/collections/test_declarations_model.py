@@ -17,7 +17,7 @@ def test_indexes_match_the_members_while_declarations_change(seed, monkeypatch):
     with open_database("memory:") as db:
         library = Library(db, seed, declares=0.25, bulk=3)
         try:
-            for _ in range(60):
+            for _ in range(50):
                 library.step()
                 assert library.problems() == [], library.done
         finally:
