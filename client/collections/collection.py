@@ -563,11 +563,12 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
     def finish_rebuild(self, tree_oids: dict[str, bytes], *, is_unique: bool) -> None:
         """Mark the rebuilt indexes as ready, and correct the size counters.
 
-        `tree_oids` identifies the trees that were rebuilt. `is_unique` is False if duplicates were found.
+        `tree_oids` identifies the trees that were rebuilt. `is_unique` is False if duplicates were found. Those
+        members are missing from every new index, so no index becomes ready.
         """
         indexes = {
             name: index._replace(
-                is_ready=(index.is_ready or tree_oids.get(name) == self._trees[name]._p_oid)
+                is_ready=(index.is_ready or (is_unique and tree_oids.get(name) == self._trees[name]._p_oid))
                 and (is_unique or not index.is_unique)
             )
             for name, index in self._indexes.items()

@@ -156,6 +156,12 @@ def test_an_index_of_items_can_become_a_unique_index_of_tuples(db):
     assert run(db, lambda things: things.find(path=(1, 2)).count()) == 1
 
 
+def test_a_member_with_a_duplicate_is_not_lost_from_other_new_indexes(db):
+    with pytest.raises(NotUnique):
+        declare(db, unique=["group"], indexes=["value"])
+    assert run(db, lambda things: things.find().distinct("value")) == ["a", "b", "c"]
+
+
 def test_a_new_key_applies_to_new_members_at_once(db):
     declare(db, key="number", rebuild=False)
     run(db, lambda things: things.add(Thing(number=1)))
