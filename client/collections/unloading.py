@@ -14,7 +14,7 @@ Batch = TypeVar("Batch", bound=Sized)
 
 
 class Unloader:
-    """Turns the objects that one read has loaded back into ghosts, apart from those of its first interval.
+    """Turns the objects that a read has loaded back into ghosts, apart from those of its first interval.
 
     Objects that were loaded earlier stay loaded, because the application may rely on their volatile attributes, or
     may not have marked a change yet.

@@ -103,7 +103,7 @@ _STEP_OPTIONS = total_order_options()
 _STEP_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
 _SCAN_OPTIONS = total_order_options()
 _SCAN_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
-_SCAN_OPTIONS.fill_cache(False)
+_SCAN_OPTIONS.fill_cache(False)  # type: ignore[call-arg]  # The type stub of rocksdict is wrong here.
 _PREFIX_OPTIONS = rocksdict.ReadOptions()
 _PREFIX_OPTIONS.set_prefix_same_as_start(True)
 

@@ -49,7 +49,7 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
 
 def update_attribute(obj: Any, name: str, value: Any) -> None:
     """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot."""
-    cls = type(obj)
+    cls: type = type(obj)
     held = getattr(obj, name, _MISSING)
     if held is _MISSING and name in constructor_parameters(cls) and not _is_declared(cls, name):
         raise ValueError(

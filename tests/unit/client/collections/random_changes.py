@@ -47,7 +47,7 @@ class Library:
     """`step` makes one random change. `problems` must be empty after every step.
 
     With an odd seed, the books are in a subclass of `Collection`. `declares` is the share of the steps that change
-    or rebuild indexes, and `bulk` is the number of books that some changes add at once.
+    or rebuild indexes, and `bulk` is the number of books that some changes add together.
     """
 
     def __init__(self, db: Database, seed: int, *, declares: float = 0.1, bulk: int = 100) -> None:
@@ -259,7 +259,7 @@ class Library:
             connection.root["copy"] = connection.copy(box).books
 
     def _declare(self, counts: range = range(5)) -> None:
-        """Declare a number of optional indexes that is in `counts`. The text index may move to other attributes."""
+        """Declare a number of optional indexes that is in `counts`. The text index may change too."""
         choose = self._random
         with self.db.transaction() as connection:
             connection.root["books"].declare(
