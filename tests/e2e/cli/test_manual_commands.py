@@ -107,7 +107,7 @@ def test_restore_to_a_point_in_time(
         return PersistentMapping({"2026": PersistentMapping(values)})
 
     copy, read_backup = blocks("restore.md", "python")
-    everything, folder, out_of_backup, whole_database, *_ = blocks("restore.md", "sh")
+    in_place, everything, folder, out_of_backup, whole_database, *_ = blocks("restore.md", "sh")
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)
     sh(localize(folder, good), tmp_path)
@@ -127,3 +127,6 @@ def test_restore_to_a_point_in_time(
     assert "{'a': 1}" in sh("python read_backup.py", tmp_path)
     sh(localize(whole_database, good), tmp_path)
     assert sh("""raftstorage shell embedded:restored --command='print(root["other"])'""", tmp_path) == "1\n"
+    in_place = in_place.replace("node-1:7441/shop", address).replace("s3://bucket/all", "backup")
+    sh(f"echo yes | {localize(in_place, good)}", tmp_path)
+    assert state() == ({"a": 1}, 1, b"one")
