@@ -86,6 +86,8 @@ class InvalidationQueue:
         self.accepted_epoch = self.epoch = 0
         #: True while the leader may hold invalidations back for the response to the held commit.
         self.is_deferred = False
+        #: A tool without a cache can clear this, so that the oids of large transactions are not kept in memory.
+        self.needs_oids = True
         self.sink: Sink | None = None
         #: Called for every transaction before `sink`, including this client's own commits, which `sink` does not
         #: get.

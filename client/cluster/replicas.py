@@ -552,7 +552,7 @@ class Replicas:
             connection.is_batching = event.invalidations.gathers
             self.catch_up.update()
         for one in event.invalidations.transactions:
-            oids: Sequence[bytes] = one.oids
+            oids: Sequence[bytes] = one.oids if self._invalidations.needs_oids else ()
             if one.more or connection.partial_oids:
                 connection.partial_oids += oids
                 if one.more:

@@ -57,6 +57,8 @@ def run_in_place(
             stack.enter_context(open_cluster(each, "restore", wait_timeout, read_only=dry_run))
             for each in databases
         ]
+        for target in targets:  # every node would otherwise deliver a list of all restored oids
+            target.invalidations.needs_oids = False
         if not dry_run:
             require_operator(targets[0])
         sources = [select_one(location, storage, at)] if storage else _select(location, targets, at)
