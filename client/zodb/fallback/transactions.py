@@ -14,6 +14,9 @@ class TransactionMetaData:
     Only one of `extension` and `extension_bytes` is set at first. The other is computed on first access.
     """
 
+    #: The tid before which the transaction reads. Set only by this package's connections.
+    reads_before: bytes
+
     def __init__(
         self,
         user: str | bytes = b"",
