@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.ops.ancestry import compare_restore_point
@@ -150,6 +150,9 @@ def _wait_for_garbage_collection(target: Cluster) -> None:
 
 def _execute(plans: Sequence[RestorePlan]) -> InPlaceResult:
     description = f"restore to {format_tid_time(max(plan.saved_tid for plan in plans))}"
+    for plan in plans:
+        if plan.is_referenced:  # the objects that the restore leaves as garbage may be needed elsewhere
+            gc_marker.store_mark(plan.target)
     held_seconds = 0.0
     for _ in range(MAX_ATTEMPTS):
         for _ in range(MAX_CATCH_UP_ROUNDS):

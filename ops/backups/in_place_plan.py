@@ -36,6 +36,7 @@ from raftstorage.client.zodb.pickles import dumps
 from raftstorage.node.diagnostics.status import class_name
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.compaction import Slice, collected_objects, entries_by_object
+from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.ops.backups.restore import download_blob
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
@@ -85,7 +86,7 @@ class RestorePlan:
         blobs: How many of the objects have a blob.
         blob_bytes: The size of those blobs.
         newer_objects: The number of objects that did not exist at the point in time. They are left as they are.
-        is_referenced: Whether the database has the keep-garbage mark.
+        is_referenced: Whether the database or its backup has the keep-garbage mark.
     """
 
     def __init__(self, source: RestorePoint, target: Cluster) -> None:
@@ -96,7 +97,7 @@ class RestorePlan:
         self.last_tid = target.read_point()
         self.objects = self.record_bytes = self.blobs = self.blob_bytes = self.newer_objects = 0
         self.classes: Counter[str] = Counter()
-        self.is_referenced = gc_marker.is_or_was_marked(target)
+        self.is_referenced = gc_marker.is_or_was_marked(target) or has_backup_mark(source.archive)
         self._chain = source.archive.manifest.restore_chain(source.point)
         self._pack_version = b""
         self._settled = _OidSet()  # objects whose later changes do not affect the plan

@@ -13,7 +13,7 @@ from raftstorage.ops.connect import check_addresses, locate_siblings, require_ex
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
-from raftstorage.ops.terminal import cli_command, print_result
+from raftstorage.ops.terminal import cli_command, echo, print_result
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
 
@@ -57,6 +57,7 @@ def restore(
     directories can then join it. An interrupted restore with --to resumes when you run it again. To read a backup
     without restoring it, open "backup:LOCATION?at=TIME".
     """
+    from raftstorage.ops.backups.gc_mark import has_backup_mark
     from raftstorage.ops.backups.in_place_command import run_in_place
     from raftstorage.ops.backups.restore import is_empty_directory
     from raftstorage.ops.backups.restore_targets import (
@@ -101,6 +102,12 @@ def restore(
         return
     begun = time.monotonic()
     sources = select_all(place, at) if all_ else [select_one(place, storage, at)]
+    if not all_ and has_backup_mark(sources[0].archive):
+        echo(
+            "warning: other databases may refer to objects in this database. The restored copy lacks objects that "
+            "were created later. --in-place keeps them",
+            err=True,
+        )
     if directory is None:
         tids = restore_to_cluster(sources, to, wait_timeout)
     else:

@@ -160,8 +160,8 @@ def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(nodes,
         update(db, later=1)
         assert "may refer to" in run("restore", backup, "--to", site, "--in-place", "--yes")
         assert gc_marker.is_marked(db.storage.cluster)
-    open_database(f"{nodes}/catalog").close()
-    run("keep-garbage", f"{nodes}/catalog")
+    run("backup", backup, "--from", site)
+    assert "may refer to" in run("restore", backup, "--to", f"{nodes}/catalog")
     for option in ("--dry-run", "--yes"):
         assert "may refer to" in run("database", "drop", "catalog", "--addresses", nodes, option)
 
