@@ -167,7 +167,7 @@ class LocalConnection(Connection):
     def check(self, now: float, *, is_needed: bool = False) -> None:
         """See `Connection.check`. An in-process node needs no liveness probe."""
         if self.stream is None:
-            super().check(now)
+            super().check(now, is_needed=is_needed)
 
 
 class LocalReplicas(Replicas):
@@ -264,6 +264,9 @@ class LocalReplicas(Replicas):
             self._checker = None
         else:
             super()._check()
+
+    def _check_leader(self, now: float, leader: Replica | None) -> None:
+        """Do nothing. An embedded database has no elections, and a change of its owner is no outage."""
 
     def _local_stream(self) -> LocalStream | None:
         """Return the stream to the in-process node, or None if it cannot be used now.

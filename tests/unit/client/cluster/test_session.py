@@ -179,3 +179,19 @@ def test_the_handshake_timeout_grows_for_a_slow_node(cluster: Any, monkeypatch: 
     monkeypatch.setattr(session, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
     with closing(ClientStorage(node.address)) as storage:
         assert storage.is_connected()
+
+
+def test_an_embedded_storage_that_waits_for_an_owner_logs_no_missing_leader(
+    tmp_path: Any, open_storage: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    replicas = open_storage(f"embedded:{tmp_path}").cluster._replicas
+
+    def run_check() -> None:
+        replicas._leader_seen -= 60
+        with monkeypatch.context() as patch:  # mocks the state during a change of the owner
+            patch.setattr(type(replicas), "_is_waiting_for_owner", True)
+            patch.setattr(replicas.table.leader(), "connected", False)
+            replicas._check()
+
+    run_in_loop(run_check)
+    assert "no leader" not in caplog.text
