@@ -16,11 +16,13 @@ from tests.support.commands import ForkedProcess
 
 
 class MixedCluster(LocalCluster):
-    """A cluster of three nodes, in which node i is started with `releases[i]`."""
+    """A cluster in which node i is started with `releases[i]`."""
 
-    def __init__(self, release: Release, *, tls: bool = False, directory: Path | None = None) -> None:
-        self.releases = [release] * 3
-        super().__init__(3, directory, tls=tls)
+    def __init__(
+        self, release: Release, *, nodes: int = 3, tls: bool = False, directory: Path | None = None
+    ) -> None:
+        self.releases = [release] * nodes
+        super().__init__(nodes, directory, tls=tls)
 
     def python(self, i: int) -> str:
         return self.releases[i].python
