@@ -150,7 +150,7 @@ def format_database(database: DatabaseSummary) -> list[str]:
     return [
         database.status.name + (" (default)" if database.is_default else ""),
         f"{database.status.objects:,}",
-        format_size(database.status.bytes),
+        format_size(database.status.bytes + database.status.offloaded_bytes),
         _format_quota(database.status),
         "never" if database.commit_age is None else f"{format_duration(database.commit_age)} ago",
         str(database.clients),

@@ -103,7 +103,10 @@ def list_(
     as_json: JsonOption = False,
     timeout: NodeTimeout = 2.0,
 ) -> None:
-    """List the databases with their size, quota, last commit, clients and backup age. Sizes are approximate."""
+    """List the databases with their size, quota, last commit, clients and backup age.
+
+    Sizes are approximate, and include offloaded blobs.
+    """
     statuses = query_cluster(addresses and split_database(addresses)[0], timeout)
     if all(status.reply is None for status in statuses):
         reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)

@@ -175,6 +175,7 @@ def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_c
         run("backup", backup, "--from", f"{nodes}/site")
         run("blobs", "offload", store, "--from", nodes, "--after", "0s")
         assert "2.0 MiB" in run("database", "drop", "site", "--addresses", nodes, "--dry-run", "--force")
+        assert "2.0 MiB" in run("database", "list", nodes)
         with db.transaction() as connection, connection.root["file"].open("w") as file:
             file.write(b"damaged")
         run("restore", backup, "--to", f"{nodes}/site", "--in-place", "--yes")
