@@ -7,12 +7,19 @@ the transaction ends. The placeholder raises the error one step later, where BTr
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 
 def is_tree(value: object) -> bool:
     """Return whether `value` is a BTree or TreeSet, or an interior node of such a tree."""
-    return hasattr(type(value), "max_leaf_size")
+    cls: type = type(value)
+    return _is_tree_class(cls)
+
+
+@lru_cache(1024)
+def _is_tree_class(cls: type) -> bool:
+    return hasattr(cls, "max_leaf_size")
 
 
 def has_lost_leaf(obj: Any) -> bool:

@@ -63,7 +63,7 @@ class ChangeSerializer:
         index_nodes: list[Any] = []
         indexed = position = 0
         while True:
-            if indexed < len(registered):
+            if connection.index_state.by_oid and indexed < len(registered):
                 indexed = connection.indexing.update_from(registered, indexed)
             if discovered:
                 obj = discovered.pop()
@@ -98,7 +98,7 @@ class ChangeSerializer:
         if connection.strict_checker is not None:
             connection.strict_checker.record_store(obj)
         file = None
-        if isinstance(obj, blob.Blob) and (file := self._find_blob_file(obj)) is None:
+        if issubclass(type(obj), blob.Blob) and (file := self._find_blob_file(obj)) is None:
             mark_saved(obj)  # a blob has no state except its data, which is unchanged
         else:
             connection.cache[oid] = obj

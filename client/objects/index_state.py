@@ -23,14 +23,13 @@ import pickle
 import re
 from collections import Counter
 from collections.abc import Mapping
-from io import BytesIO
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.proto.records import may_have_attribute
 
 from ..zodb import POSException
-from ..zodb.pickles import PROTOCOL
+from ..zodb.pickles import PROTOCOL, PeekableBytes
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader
@@ -108,17 +107,16 @@ def set_index_state(obj: Any, name: str, value: Any) -> None:
 
 def entries_in_state(state: Any, oid: int) -> dict[int, IndexEntries]:
     """Return the index entries in the pickled state of object `oid`, by collection id."""
-    encoded = attributes_in(state).get(INDEXED)
-    return (
-        decode_entries(encoded)
-        if type(encoded) in (bytes, tuple) and int.from_bytes(owner_oid(encoded)) == oid
-        else {}
-    )
+    return _decode_own_entries(attributes_in(state).get(INDEXED), oid.to_bytes(8))
 
 
 def entries_of(obj: Any) -> dict[int, IndexEntries]:
     """Return the index entries of a live object, by collection id."""
-    return entries_in_state(get_index_state(obj), int.from_bytes(obj._p_oid))
+    return _decode_own_entries(get_index_state(obj).get(INDEXED), obj._p_oid)
+
+
+def _decode_own_entries(encoded: Any, oid: bytes) -> dict[int, IndexEntries]:
+    return decode_entries(encoded) if type(encoded) in (bytes, tuple) and owner_oid(encoded) == oid else {}
 
 
 def owner_oid(encoded: Any) -> bytes:
@@ -130,7 +128,7 @@ def owner_oid(encoded: Any) -> bytes:
 def decode_entries(encoded: Any) -> dict[int, IndexEntries]:
     """Decode an `__indexed__` value into index entries by collection id."""
     packed, texts = encoded if type(encoded) is tuple else (encoded, {})
-    found: dict[int, dict[str, Any]] = _IndexKeyUnpickler(BytesIO(packed[8:])).load()
+    found: dict[int, dict[str, Any]] = _IndexKeyUnpickler(PeekableBytes(packed[8:])).load()
     for collection, several in texts.items():
         found[collection][TEXT_INDEX] = several
     return dict(found)

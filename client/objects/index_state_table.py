@@ -52,7 +52,8 @@ class IndexStateTable:
         """Return the record of an object, including its index state."""
         attributes = _attributes_of(obj)
         # Drop any index attributes that the application copied from `oldstate` or similar.
-        _pop_index_state(attributes)
+        if not attributes.keys().isdisjoint(INDEX_STATE_ATTRIBUTES):
+            _pop_index_state(attributes)
         index_state = self.by_oid.get(obj._p_oid)
         if not index_state:
             return self._connection.writer.serialize(obj)

@@ -45,9 +45,12 @@ class ReadSet:
 
     def add(self, obj: Persistent) -> None:
         """Add a loaded object. For a BTree, add its loaded nodes too, and remember the unloaded nodes."""
+        if not is_btree_node(obj):
+            self._add_explicit(obj)
+            return
         # A BTree that is being modified calls `readCurrent` for each node on the path to the change.
         # The C implementation makes the node sticky meanwhile. Only the stack identifies the Python one.
-        if is_tree(obj) and (obj._p_status == "sticky" or is_called_by_python_btree(obj)):
+        if obj._p_status == "sticky" or is_called_by_python_btree(obj):
             if obj._p_serial != Z64:
                 self.serials[obj._p_oid] = obj._p_serial
             return
@@ -63,11 +66,13 @@ class ReadSet:
                 self.pending_nodes.add(oid)
                 continue
             self.pending_nodes.discard(oid)
-            if node._p_serial != Z64:
-                self.serials[oid] = node._p_serial
-                self.explicit.add(oid)
-            if is_btree_node(node):
-                stack.extend(_linked_nodes(node))
+            self._add_explicit(node)
+            stack.extend(_linked_nodes(node))
+
+    def _add_explicit(self, obj: Persistent) -> None:
+        if obj._p_serial != Z64:
+            self.serials[obj._p_oid] = obj._p_serial
+            self.explicit.add(obj._p_oid)
 
 
 def _linked_nodes(node: Any) -> Iterator[Any]:

@@ -22,7 +22,7 @@ from persistent.wref import WeakRef, WeakRefMarker
 from transaction.interfaces import TransientError
 
 from ..zodb import INSTALLED, Broken, POSException
-from ..zodb.pickles import PROTOCOL, Pickler, replace_fallback_names
+from ..zodb.pickles import PROTOCOL, PeekableBytes, Pickler, replace_fallback_names
 from .classes import ClassResolver, as_persistent_class
 from .error_context import add_route_note, current_definition, format_error, unpicklable_error
 
@@ -238,21 +238,13 @@ def _memo_opcodes_after(data: bytes) -> Iterator[bytes]:
         )
 
 
-class _PeekableBytes(BytesIO):
-    """A BytesIO with `peek`, which lets the unpickler read a whole record in one call instead of byte by byte."""
-
-    def peek(self, size: int) -> bytes:
-        at = self.tell()
-        return self.getvalue()[at:] if at else self.getvalue()
-
-
 class Unpickler(pickle.Unpickler):
     """An unpickler that resolves classes with `find(module, name)` and persistent ids with `refer(reference)`."""
 
     find_class: Callable[[str, str], Any]
 
     def __init__(self, data: bytes, find: Callable[[str, str], Any], refer: Callable[[Any], Any]) -> None:
-        super().__init__(_PeekableBytes(data))
+        super().__init__(PeekableBytes(data))
         self.find_class = find
         self.persistent_load = refer  # type: ignore[method-assign]
 
@@ -280,7 +272,7 @@ class RecordReader:
     def make_ghost_and_loader(self, data: bytes) -> tuple[Any, Callable[[], Any]]:
         """Return a ghost as `make_ghost` does, and a function that unpickles the record's state."""
         try:
-            unpickler = self._unpickler(_PeekableBytes(data))
+            unpickler = self._unpickler(PeekableBytes(data))
             return self._classes.instantiate(unpickler.load()), unpickler.load
         except (POSException.POSError, TransientError):
             raise
@@ -289,7 +281,7 @@ class RecordReader:
             raise POSException.StateLoadError(message) from error
 
     def load_state(self, data: bytes) -> Any:
-        unpickler = self._unpickler(_PeekableBytes(data))
+        unpickler = self._unpickler(PeekableBytes(data))
         unpickler.load()
         return unpickler.load()
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import Any
 
 from raftstorage.client.cluster.invalidations import InvalidationQueue
@@ -114,7 +115,13 @@ def is_btree_node(obj: Any) -> bool:
 
     `BTrees.Length` is only a counter and does not count.
     """
-    modules = {each.__module__ for each in type(obj).__mro__} - {"BTrees.Length"}
+    cls: type = type(obj)
+    return _is_btree_node_class(cls)
+
+
+@lru_cache(1024)
+def _is_btree_node_class(cls: type) -> bool:
+    modules = {each.__module__ for each in cls.__mro__} - {"BTrees.Length"}
     return any(each.startswith("BTrees.") for each in modules)
 
 

@@ -44,6 +44,14 @@ _ZODB_GLOBALS = {
 _FALLBACK_PACKAGE = Blob.__module__.rpartition(".")[0].encode()
 
 
+class PeekableBytes(io.BytesIO):
+    """A BytesIO with `peek`, which lets the unpickler read a whole record in one call instead of byte by byte."""
+
+    def peek(self, size: int) -> bytes:
+        at = self.tell()
+        return self.getvalue()[at:] if at else self.getvalue()
+
+
 def replace_fallback_names(pickles: bytes) -> bytes:
     """Replace the names of fallback classes with ZODB's names in a record or other sequence of pickles.
 
