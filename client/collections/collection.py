@@ -660,7 +660,7 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
         """
         state, connection = state_of(member), self._p_jar
         state.update(self.defaults(member))
-        if self._p_oid not in connection.read_set.serials:
+        if self._p_oid not in connection.read_set.serials and self._p_serial != Z64:
             connection.readCurrent(self)
         found = {}
         for name, index in self._indexes.items():

@@ -120,6 +120,7 @@ class TransactionChanges:
             records[obj._p_oid] = PendingRecord(record, obj._p_serial, file)
 
         self._connection.indexing.materialize_cursors()
+        self._register_discovered()
         ChangeSerializer(self._connection, self.registered, self.new, store, records).run()
         return records
 
@@ -277,8 +278,9 @@ class TransactionChanges:
         return saved
 
     def _register_discovered(self) -> None:
-        """Register the new objects that a failed flush has left. Their referrers may be saved already."""
-        self.registered.extend(self.new[oid] for oid in sorted(self.implicit) if oid in self.new)
+        """Register the objects that earlier pickling, such as a failed flush, discovered but did not store."""
+        if self.implicit:
+            self.registered.extend(self.new[oid] for oid in sorted(self.implicit) if oid in self.new)
 
     def _save(self, saved: SavepointStore, obj: Any, record: bytes, file: str | None) -> None:
         oid = obj._p_oid
