@@ -17,6 +17,8 @@ from raftstorage.client.backup.manifest import BLOBS, GRACE_SECONDS, Archive, Ma
 from raftstorage.client.backup.stores import BackupError, File, Missing
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, plan_prune
+from raftstorage.proto.retention import Retention as Retention
+from raftstorage.proto.retention import parse_retention as parse_retention
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid, previous_tid, timestamp_tid
 
 log = logging.getLogger(__name__)
@@ -28,30 +30,6 @@ LARGE_BACKUP_BYTES = 256 << 20
 MIN_PRUNE_INTERVAL_SECONDS = 20 * 3600.0
 
 _BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
-_RULE = re.compile(r"(\d{1,4})([dwmy])")
-
-
-class Retention(NamedTuple):
-    """A retention policy: every point in time of the last `days`, plus one per recent week, month and year."""
-
-    days: int = 0
-    weeks: int = 0
-    months: int = 0
-    years: int = 0
-
-
-def parse_retention(text: str) -> Retention:
-    """Parse a retention policy such as "7d,4w,12m". Raises ValueError if it is invalid."""
-    found: dict[str, int] = {}
-    for word in text.lower().replace(" ", "").split(","):
-        rule = _RULE.fullmatch(word)
-        if rule is None or rule[2] in found:
-            raise ValueError(
-                f"invalid retention policy {text!r}: write it like 7d,4w,12m, with d for days, w for weeks, "
-                "m for months and y for years"
-            )
-        found[rule[2]] = int(rule[1])
-    return Retention(*(found.get(unit, 0) for unit in "dwmy"))
 
 
 def period_end_times(keep: Retention, now: datetime) -> Iterator[datetime]:
