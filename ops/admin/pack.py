@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster, admin
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import RequestRefused
 from raftstorage.node.diagnostics.overview import format_size
+from raftstorage.ops.admin.status import split_location
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import TerminalProgress
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import (
     format_tid_time,
     is_relative_time,
@@ -51,6 +54,28 @@ def require_past(cluster: Cluster, tid: bytes) -> None:
     """Raise ValueError if the time to pack to is in the future."""
     if admin.is_in_future(cluster, tid, MAX_CLOCK_SKEW_SECONDS):
         raise ValueError(f"{format_tid_time(tid)} is in the future: give a time that is not later than now")
+
+
+def is_read_only_site(addresses: str, timeout: float) -> bool:
+    """Return whether the database is a secondary or fenced site."""
+    with open_cluster(addresses, "pack", timeout) as cluster:
+        _, role = admin.get_clock_and_site_role(cluster)
+    return bool(role.following or role.stopped)
+
+
+def list_collectable(addresses: str, chosen: Collection[str], timeout: float) -> set[str]:
+    """Return the names of the databases in which a scheduled pack may collect garbage.
+
+    Imported references between databases leave no keep-garbage mark. Unless the cluster has only its default
+    database, the operator must therefore have `chosen` a database by name, or all of them with "*".
+    """
+    databases = Catalog(split_location(addresses)[0], timeout=timeout).list().databases
+    allows_all = "*" in chosen or [each.number for each in databases] == [0]
+    return {
+        each.name
+        for each in databases
+        if allows_all or each.name in chosen or (not each.number and DEFAULT_DATABASE in chosen)
+    }
 
 
 def pack(

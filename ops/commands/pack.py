@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from collections.abc import Callable
 from typing import Annotated
 
 import typer
@@ -16,11 +18,14 @@ from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import AllOption, ChangedDatabaseOption, JsonOption, LeaderTimeout, duration_option
 from raftstorage.ops.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import DEFAULT_DATABASE, split_database
 from raftstorage.proto.tids import TIME_FORMAT_HELP
 from rich.console import Console
 
 #: Exit status when old revisions were removed, but garbage could not be collected.
 EXIT_NOT_COLLECTED = 3
+#: How long a user has to cancel a pack that removes all history.
+WARNING_SECONDS = 10
 
 
 @cli_command
@@ -45,6 +50,21 @@ def pack(
         bool, typer.Option("--dry-run", help="Show what would be removed, and change nothing. Reads all records.")
     ] = False,
     every: AllOption = False,
+    scheduled: Annotated[
+        bool,
+        typer.Option(
+            "--scheduled",
+            help="Like --all, for unattended runs: skip secondary and fenced databases and, if the cluster has "
+            "several databases, remove unreferenced objects only in those of --collect-in.",
+        ),
+    ] = False,
+    collect_in: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --scheduled: a database that no other database refers to, or * for all. Repeatable.",
+        ),
+    ] = None,
     as_json: JsonOption = False,
     timeout: LeaderTimeout = 30.0,
 ) -> None:
@@ -55,21 +75,46 @@ def pack(
     garbage could not be collected.
     """
     tid = pack_module.tid_to_pack_to(days, at, time.time())
+    removes_all = days is None and at is None
+    if collect_in and not scheduled:
+        raise ValueError("--collect-in requires --scheduled")
+    if scheduled and (removes_all or collect is not None):
+        raise ValueError("--scheduled requires --days or --time, and excludes --collect and --no-collect")
+    if removes_all and not dry_run and _is_interactive():
+        echo(
+            f"warning: this removes ALL history of {'every database of ' * every}{addresses}, and cannot be "
+            f"undone. Starting in {WARNING_SECONDS} s; press Ctrl-C to cancel. --days 7 keeps a week of history, "
+            "and --days 0 skips this warning",
+            err=True,
+        )
+        time.sleep(WARNING_SECONDS)
 
-    def preview_database(location: str) -> Outcome:
-        from raftstorage.ops.admin.pack_preview import preview_pack
+    def pack_database(location: str, collect: bool | None = collect) -> Outcome:
+        if dry_run:
+            from raftstorage.ops.admin.pack_preview import preview_pack
 
-        preview = preview_pack(location, tid, collect, timeout)
-        return Outcome(preview.as_json(), "\n".join(preview.lines()), EXIT_NOT_COLLECTED if preview.problem else 0)
-
-    def pack_database(location: str) -> Outcome:
+            preview = preview_pack(location, tid, collect, timeout)
+            exit_code = EXIT_NOT_COLLECTED if preview.problem else 0
+            return Outcome(preview.as_json(), "\n".join(preview.lines()), exit_code)
         with pack_module.PackProgress(Console(stderr=True)) as bar:
             state = pack_module.pack(location, tid, collect, timeout, bar.on_progress)
         lines = pack_module.format_result(state, garbage_kept=collect is None and not state.collect)
         return Outcome(pack_module.as_json(state), "\n".join(lines), EXIT_NOT_COLLECTED if state.problem else 0)
 
-    run = preview_database if dry_run else pack_database
-    run_on_databases(addresses, run, every=every, as_json=as_json, timeout=timeout)
+    def pack_on_schedule(location: str) -> Outcome:
+        if pack_module.is_read_only_site(location, timeout):
+            return Outcome({"skipped": True}, "skipped: only the primary site packs this database")
+        name = split_database(location)[1] or DEFAULT_DATABASE
+        # A retry cannot help a pack that was unable to collect garbage, and `status` reports that problem.
+        return pack_database(location, None if name in collectable else False)._replace(exit_code=0)
+
+    collectable = pack_module.list_collectable(addresses, collect_in or (), timeout) if scheduled else set()
+    run: Callable[[str], Outcome] = pack_on_schedule if scheduled else pack_database
+    run_on_databases(addresses, run, every=every or scheduled, as_json=as_json, timeout=timeout)
+
+
+def _is_interactive() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
 
 
 @cli_command
