@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
+from raftstorage.ops.supervision import report_progress
 from rich.console import Console
 from rich.progress import (
     BarColumn,
@@ -13,6 +15,7 @@ from rich.progress import (
     MofNCompleteColumn,
     Progress,
     ProgressColumn,
+    TaskID,
     TextColumn,
     TimeElapsedColumn,
     TimeRemainingColumn,
@@ -39,6 +42,14 @@ class TerminalProgress(Progress):
             redirect_stdout=Console().is_terminal,  # Output that goes to a pipe must not move to standard error.
             disable=not console.is_terminal,
         )
+
+    def update(self, task_id: TaskID, **changes: Any) -> None:
+        report_progress()
+        super().update(task_id, **changes)
+
+    def advance(self, task_id: TaskID, advance: float = 1) -> None:
+        report_progress()
+        super().advance(task_id, advance)
 
 
 class ProgressBars:

@@ -13,6 +13,7 @@ from raftstorage.client.cluster.connect import CONNECT_TIMEOUT_SECONDS, open_clu
 from raftstorage.client.errors import ClientDisconnected, ClusterError, EmbeddedError
 from raftstorage.ops.admin.status import split_location
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.supervision import report_error
 from raftstorage.ops.terminal import echo, print_json
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
 
@@ -75,6 +76,8 @@ def run_on_databases(
         except Exception as error:  # what a tenant has stored can cause any error
             reason = str(error) if isinstance(error, CommandError | ClusterError) else repr(error)
             outcomes[name] = Outcome({"error": reason}, f"failed: {reason}", 1)
+        if outcomes[name].exit_code:
+            report_error(f"database {name}: {outcomes[name].text}")
         if not as_json:
             echo("\n  ".join([f"database {name}:", *outcomes[name].text.splitlines()]))
     if as_json:

@@ -22,6 +22,7 @@ from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.supervision import report_error, report_pass
 from raftstorage.ops.terminal import echo, print_json
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time
@@ -55,6 +56,7 @@ def back_up(
     ) as job:
         first = job.run()
         for result in chain([first], job.run_continuously(interval) if interval else ()):
+            _report_pass(result)
             _print_pass(result, as_json, is_first=result is first)
             problems = [f"warning: {each}" for each in result.warnings]
             problems += [f"database {name} failed: {error}" for name, error in result.errors.items()]
@@ -75,6 +77,13 @@ def back_up(
                     echo(text, err=True)
     if first.errors or not _format_consistent(first.cut):
         raise typer.Exit(1)
+
+
+def _report_pass(result: PassResult) -> None:
+    if result.cut or result.errors:
+        report_pass("; ".join(f"database {name}: {error}" for name, error in result.errors.items()))
+    else:
+        report_error("; ".join(result.warnings))
 
 
 def _format_consistent(cut: Cut | None) -> str | None:
@@ -112,6 +121,8 @@ def _run_on_members(
     lines, exit_code = [], 0
     for member in members:
         outcome = _catch_errors(run, member)
+        if outcome.exit_code:
+            report_error(f"database {member.name}: {outcome.text}")
         location = backups.location(member.id)
         group, key = ("dropped", member.id) if member.is_dropped else ("databases", member.name)
         if key in fields[group]:  # a database that no cut has yet can have the name of another database
@@ -121,6 +132,8 @@ def _run_on_members(
         lines += [f"  {line}" for line in outcome.text.splitlines()]
         exit_code = max(exit_code, outcome.exit_code)
     outcome = _catch_errors(summary)
+    if outcome.exit_code:
+        report_error(outcome.text)
     lines += ["all databases together:", *(f"  {line}" for line in outcome.text.splitlines())]
     return Outcome(fields | outcome.fields, "\n".join(lines), max(exit_code, outcome.exit_code))
 

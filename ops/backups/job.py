@@ -33,7 +33,7 @@ MAX_NAME_CHARACTERS = 100
 #: Number of characters at the end of a subscriber name that come from the backup's id.
 BACKUP_ID_CHARACTERS = 8
 #: Bounds of the backoff between attempts while the database or the store is unreachable.
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 15.0
 #: Attempts of a run while the store is unavailable. Each attempt keeps the segments that earlier ones published.
 MAX_ATTEMPTS = 3
 #: How often a continuous backup prunes and checks its files. Every job also prunes and checks in its first run.

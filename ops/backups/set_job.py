@@ -37,6 +37,7 @@ from raftstorage.ops.backups.job import (
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.source_site import SourceFenced, require_same_database
 from raftstorage.ops.backups.writer import Progress, claim_location
+from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.databases import is_default_name, join_database
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, timestamp_tid
@@ -253,7 +254,7 @@ class BackupSetJob(ExitStack):
                 database.job = start_backup_job(archive, cluster, require_existing=self._require_existing)
             name = "" if is_default_name(status.name) else status.name
             archive.publish(lambda old: None if old.name == name else replace(old, name=name))
-            database.progress = _add(database.progress, database.job.run())
+            database.progress = _add(database.progress, database.job.run(report_progress))
         except FilesLost as error:
             database.progress, database.error = _add(database.progress, error.progress), error
         except _EXPECTED_ERRORS as error:

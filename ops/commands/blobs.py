@@ -15,6 +15,7 @@ from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import ClusterTimeout, JsonOption, duration_option
 from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.supervision import report_pass, report_progress
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.databases import is_default_name, join_database, split_database
 from raftstorage.proto.stores.interface import File, Store, StoreError
@@ -132,7 +133,8 @@ def offload(
 
     with _open(location, from_, "offload", wait_timeout, dry_run=dry_run) as (cluster, store):
         if follow:
-            for result in Offloader(cluster, open_database, store, settings).follow():
+            for result in Offloader(cluster, open_database, store, settings, report_progress).follow():
+                report_pass("; ".join(result.problems))
                 if result.blobs or result.problems or result.sweep is not None:
                     _print_pass(result, as_json)
         doomed: list[File] = []

@@ -28,6 +28,7 @@ from raftstorage.ops.options import (
     LeaderTimeout,
     timeout_option,
 )
+from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
@@ -443,6 +444,7 @@ def follow(
     parent = os.getppid()
 
     def is_wanted() -> bool:
+        report_progress()
         return not beside or os.getppid() == parent
 
     follow_database = partial(_follow_database, site_tls=site_tls, beside=beside, wait_timeout=wait_timeout)

@@ -16,6 +16,7 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event
 from raftstorage.client.zodb import POSException, TransactionRecord
+from raftstorage.ops import supervision
 from raftstorage.ops.ancestry import is_rolled_back, read_position
 from raftstorage.ops.sites.fencing import (
     NotPrimary,
@@ -264,6 +265,7 @@ class Replicator:
         batch = TransactionBatch(found, self._source.blob_of, time.monotonic() + REPORT_INTERVAL_SECONDS)
         restore_all(self._target, batch, None, DELIVERY_SECONDS, self._role.following)
         self._last = batch.last or self._last
+        supervision.report_progress()
         return batch
 
     def _report_progress(self, complete: float) -> None:

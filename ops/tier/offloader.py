@@ -20,6 +20,7 @@ from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.ops.supervision import report_error
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
 from raftstorage.ops.tier.ownership import Ownership
@@ -173,6 +174,7 @@ class Offloader:
                 if not self._is_transient(error):
                     raise
                 log.warning("offloading failed, and will be retried in %.0f s: %s", backoff, error)
+                report_error(str(error))
                 time.sleep(backoff)
                 backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
                 continue

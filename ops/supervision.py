@@ -1,0 +1,48 @@
+"""Reports of a command to the node that runs it as an upkeep job. Without such a node, they do nothing."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from raftstorage.proto.upkeep import ERROR_REPORT, MAX_REPORT_CHARS, PASS_REPORT, PROGRESS_REPORT, REPORT_VARIABLE
+from raftstorage.proto.util.text import sanitize_text
+
+#: Minimum time between two progress reports.
+PROGRESS_INTERVAL_SECONDS = 1.0
+
+
+class _Reporter:
+    """Writes the reports that `proto.upkeep` defines. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._descriptor = os.environ.pop(REPORT_VARIABLE, "")  # child processes do not inherit the pipe
+        self._next_progress = 0.0
+
+    def report_progress(self, *_: object) -> None:
+        """Report that the command is not hung. Ignores its arguments, so that it fits any progress callback."""
+        if self._descriptor and (now := time.monotonic()) >= self._next_progress:
+            self._next_progress = now + PROGRESS_INTERVAL_SECONDS
+            self._send(PROGRESS_REPORT, "")
+
+    def report_pass(self, problem: str) -> None:
+        """Report a pass over all databases. `problem` is empty if the pass succeeded."""
+        self._send(PASS_REPORT, problem)
+
+    def report_error(self, error: str) -> None:
+        """Report a failure after which the command continues."""
+        self._send(ERROR_REPORT, error)
+
+    def _send(self, kind: str, text: str) -> None:
+        if self._descriptor:
+            text = sanitize_text(text.replace("\n", "; "), MAX_REPORT_CHARS)
+            try:
+                os.write(int(self._descriptor), f"{kind} {text}\n".encode())
+            except BrokenPipeError:  # the node has died, and only Linux kills its jobs automatically
+                os._exit(1)
+
+
+_reporter = _Reporter()
+report_progress = _reporter.report_progress
+report_pass = _reporter.report_pass
+report_error = _reporter.report_error

@@ -1,0 +1,23 @@
+"""The names of the upkeep jobs, and the reports that a job sends to the node that supervises it.
+
+A report is one line on the pipe that REPORT_VARIABLE names: its kind, a space, and printable text. Reports have
+their own pipe, because a command's output may quote whatever a tenant has stored.
+"""
+
+BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
+#: The replicator of a secondary site. Unlike the other jobs, it runs on every node.
+FOLLOW = "follow"
+
+#: The state of a job on a secondary or fenced site.
+IDLE_STATE = "idle on a read-only site"
+
+#: Holds the number of the file descriptor that receives the reports.
+REPORT_VARIABLE = "RAFTSTORAGE_JOB_REPORT_FD"
+#: The job is not hung.
+PROGRESS_REPORT = "progress"
+#: A continuous job has been through all databases. The text is the first problem, if there was one.
+PASS_REPORT = "pass"  # noqa: S105 - not a password
+#: Something failed, as the text describes, and the job continues.
+ERROR_REPORT = "error"
+#: Maximum length of the text of a report.
+MAX_REPORT_CHARS = 500
