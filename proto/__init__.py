@@ -61,6 +61,8 @@ SITE_TENANT_LEVEL = 13
 KEEP_GARBAGE_LEVEL = 13
 #: The feature level that adds quotas, and the owners of subscriptions.
 QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
+#: From this feature level on, the log records the schedule of the upkeep jobs.
+UPKEEP_LEVEL = 13
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

@@ -7,6 +7,7 @@ The catalog is stored in the `meta` family of the default database:
     "catalog:quota:" + number       -> the quota of a database, if it has one
     "catalog:last"                  -> the number of the latest database that was created
     "catalog:request:" + log index  -> the request id of a recent change
+    "catalog:upkeep"                -> the state of the upkeep jobs, if any job is configured
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MAX_REQUEST_IDS = 1000
 
 _PREFIX = b"catalog:"
 _ROW_KEY, _LAST_NUMBER_KEY, _REQUEST_KEY = _PREFIX + b"row:", _PREFIX + b"last", _PREFIX + b"request:"
-_QUOTA_KEY = _PREFIX + b"quota:"
+_QUOTA_KEY, _UPKEEP_KEY = _PREFIX + b"quota:", _PREFIX + b"upkeep"
 _ROW = struct.Struct(">H16s")
 
 
@@ -83,6 +84,8 @@ class Catalog:
         self._shared = shared
         #: All databases by number, in ascending order. Other threads read the dictionary, so it is never modified.
         self.rows: dict[int, DatabaseRow] = {}
+        #: A serialized `UpkeepState`, which only `node.upkeep` interprets.
+        self.upkeep = b""
         self._by_name: dict[str, DatabaseRow] = {}
         self._last_number = 0
         self._request_keys: dict[bytes, bytes] = {}  # The key of each remembered request id, oldest first.
@@ -90,7 +93,7 @@ class Catalog:
     def reload(self) -> None:
         """Load the catalog from a newly opened store."""
         rows, quotas = {0: _DEFAULT_ROW}, {}
-        self._last_number, self._request_keys = 0, {}
+        self._last_number, self._request_keys, self.upkeep = 0, {}, b""
         for key, sealed in scan_catalog_items(self._shared.store):
             value = unseal("meta", key, sealed)
             if key.startswith(_ROW_KEY):
@@ -101,6 +104,8 @@ class Catalog:
                 quotas[int.from_bytes(key[len(_QUOTA_KEY) :])] = int.from_bytes(value)
             elif key.startswith(_REQUEST_KEY):
                 self._request_keys[value] = key
+            elif key == _UPKEEP_KEY:
+                self.upkeep = value
             else:
                 self._last_number = int.from_bytes(value)
         self._set_rows({number: replace(row, quota=quotas.get(number, 0)) for number, row in rows.items()})
@@ -151,6 +156,11 @@ class Catalog:
         changes.append(("meta", key, seal(command.request_id)))
         if len(self._request_keys) > MAX_REQUEST_IDS:
             changes.append(("meta", self._request_keys.pop(next(iter(self._request_keys))), None))
+
+    def replace_upkeep(self, state: bytes) -> list[Change]:
+        """Replace the state of the upkeep jobs, and return the changes to the store."""
+        self.upkeep = state
+        return [("meta", _UPKEEP_KEY, seal(state) if state else None)]
 
     def _rows_after(self, command: pb.CatalogCommand) -> dict[int, DatabaseRow]:
         """Return the rows that result from the command. Raises CatalogError if it is refused."""

@@ -27,7 +27,7 @@ from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.types import ApplyResult, Checkpoint, EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
-from raftstorage.proto import DATABASES_LEVEL, OID_SKIP_LEVEL
+from raftstorage.proto import DATABASES_LEVEL, OID_SKIP_LEVEL, UPKEEP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.util.threads import shared_lock
@@ -198,6 +198,10 @@ class Databases:
             command = pb.Command.FromString(entry.data).catalog
         except DecodeError:
             return outcome._replace(rejection="malformed command")
+        if command.HasField("upkeep") and self.shared.supports_level(UPKEEP_LEVEL):
+            self.shared.format = max(self.shared.format, EPOCHS_FORMAT)
+            self.batch.add(self.default.state, self.catalog.replace_upkeep(command.upkeep))
+            return outcome
         if self.catalog.is_repeated(command.request_id):
             return outcome._replace(is_duplicate=True)
         before, default_bytes = self.catalog.rows, self.default.approximate_size()[0]

@@ -147,6 +147,8 @@ class ClientSession:
         #: The client's description for operators. It has no id before the handshake.
         self.client = Client()
         self.connected_at = now()
+        #: The subscription whose position this client has reported last, if any.
+        self.subscription = ""
         #: The database that the client has asked for, and the caller's roles in that database.
         self.requested = RequestedName()
         self.roles: frozenset[str] = frozenset()

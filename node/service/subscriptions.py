@@ -140,6 +140,8 @@ class SubscriptionHandlers:
         # Use the higher backlog limit of voted transactions: the entry is small, and a pack may be waiting for it.
         if self._admission.reject_write(responder, WriteKind.VOTED):
             return
+        if request.tid:
+            responder.session.subscription = request.name
         command = pb.SubscribeCommand(subscribe=request, stamp=self._stamp())
         # An operator's job takes over a subscription that has no owner, or whose name a tenant used first.
         is_owner = existing is None or (
