@@ -24,6 +24,8 @@ MARGIN_PERCENT, MIN_MARGIN_BYTES = 10, 1 << 20
 #: request could commit after the client has reported the failure.
 REFUSAL_SECONDS = 60.0
 MAX_REMEMBERED_REFUSALS = 10_000
+#: A transaction's refusal is sent after this delay, so that a retry loop costs the leader little.
+REFUSAL_DELAY_SECONDS = 0.1
 #: Completed transactions are removed from the admitted transactions in groups of at least this size.
 _MIN_PRUNED_TRANSACTIONS = 64
 _MAX_NAMED_SUBSCRIBERS = 5
@@ -47,6 +49,9 @@ class QuotaGuard:
         self._admitted_bytes = 0
         self._prune_at = _MIN_PRUNED_TRANSACTIONS
         self._refused_until: dict[bytes, float] = {}
+        # The tid of a refused restore, and until when later tids are refused too. An import sends transactions
+        # ahead, and a later transaction that fits would leave a gap that can never be filled.
+        self._refused_restore = (b"", 0.0)
 
     def check_chunk(self, caller: Caller, chunk: pb.BlobChunk) -> pb.Failure | None:
         """Return a failure if a blob chunk does not fit."""
@@ -86,8 +91,15 @@ class QuotaGuard:
             transaction_id, size
         )
         has_blobs = any(record.blob.upload_id and record.blob.size for record in records)
-        if not is_retry and (problem := self._check(transaction_id, size, now, has_blobs=has_blobs)):
-            return problem
+        if not is_retry:
+            refused_tid, until = self._refused_restore
+            if rest.tid > refused_tid and now < until:
+                return self._build_failure()
+            problem = self._check(transaction_id, size, now, has_blobs=has_blobs)
+            if rest.tid:
+                self._refused_restore = rest.tid, now + REFUSAL_SECONDS if problem else 0.0
+            if problem:
+                return problem
         if len(self._admitted) >= self._prune_at:
             self._prune_admitted()
         self._admitted_bytes += size - self._admitted.get(transaction_id, 0)

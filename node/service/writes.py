@@ -19,7 +19,7 @@ from raftstorage.node.replica.admission import Amount, WriteKind
 from raftstorage.node.replica.budgets import Budget, Budgets, Share
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.admission import AdmissionControl
-from raftstorage.node.service.quota import QuotaGuard
+from raftstorage.node.service.quota import REFUSAL_DELAY_SECONDS, QuotaGuard
 from raftstorage.node.service.responses import Responder, read_only, restore_tid_of
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.validation import (
@@ -152,7 +152,7 @@ class WriteHandlers:
         if self._catalog.rows[self._driver.number].quota and (
             problem := self._quota.admit(session.caller, transaction_id, parsed, parts, begun)
         ):
-            responder.reject(problem)
+            asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, responder.reject, problem)
             return
         session.is_restoring = session.is_restoring or bool(parsed.tid)
         body = parsed.SerializeToString()  # without unknown and repeated fields, which were not validated

@@ -26,11 +26,13 @@ from tests.e2e.upgrades.processes import MixedCluster
 def write_forever(location: str, is_refused: Any, may_write: Any) -> None:
     """Commit 20 KB at a time without a pause, even after the quota is reached."""
     with closing(ZODB.DB(ClientStorage(location))) as db:
+        connection = db.open()
         while may_write.wait():
             try:
-                with db.transaction() as connection:
+                with connection.transaction_manager:
                     connection.root()["data"] = bytes(20_000)
             except QuotaExceeded:
+                connection.transaction_manager.abort()
                 is_refused.set()
 
 

@@ -15,7 +15,7 @@ from raftstorage.proto.transport.tls import client_access
 
 from tests.support.certificates import Authority
 from tests.support.in_process import SECONDS
-from tests.support.wire import WireSession
+from tests.support.wire import WireSession, commit
 from tests.unit.node.databases import Hosting, start_nodes
 
 MAX_CONNECTIONS = 20
@@ -96,6 +96,19 @@ def test_only_its_owner_or_a_writer_removes_a_subscription(hosting):
     assert not any(can(each, "backup", ends=True) for each in (other, reader, writer))
     for owner, remover in ((backup, backup), (backup, operator), (reader, reader), (reader, writer)):
         assert can(owner, "backup", tid=bytes(8)) and can(remover, "backup", ends=True)
+
+
+def test_a_tenants_import_stops_at_its_quota_without_a_gap(hosting):
+    hosting.catalog.set_quota("a", 1)
+    writer = open_session(hosting, "writer/a")
+
+    def restore(tid, size):
+        return writer.call(commit=commit(tid=tid.to_bytes(8), records=[{"oid": bytes(8), "data": bytes(size)}]))
+
+    assert [restore(tid, 250_000).failure.over_quota for tid in range(1, 6)] == [False] * 4 + [True]
+    assert restore(6, 1).failure.over_quota
+    hosting.catalog.set_quota("a", 1 << 30)
+    assert restore(5, 250_000).committed.tid and restore(6, 1).committed.tid
 
 
 def test_debug_logging_omits_headers(hosting, caplog):
