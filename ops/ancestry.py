@@ -89,7 +89,10 @@ def timeline_ids(cluster: Cluster) -> set[str]:
 
 def is_backup_of(archive: Archive, cluster: Cluster) -> bool:
     """Return whether the backup was made of this database, at any site. The two may have diverged since."""
-    return not timeline_ids(cluster).isdisjoint({archive.manifest.history, archive.manifest.origin})
+    manifest = archive.manifest
+    if timeline_ids(cluster) & {manifest.history, manifest.origin}:
+        return True
+    return bool(manifest.recorded.epochs) and manifest.recorded.shares_epoch(read_position(cluster))
 
 
 def _read_first_page(cluster: Cluster, tid: bytes, *, only_oids: bool) -> pb.Transactions:

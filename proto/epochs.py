@@ -78,6 +78,10 @@ class Position(NamedTuple):
             known = known.begin_epoch(UNRECORDED)
         return Position(tid, max(pack_steps, known_steps), known.epochs)
 
+    def shares_epoch(self, other: Position) -> bool:
+        """Return whether both are of one database. Unlike a timeline id, an epoch survives a recovery."""
+        return bool({each.id for each in self.epochs} & {each.id for each in other.epochs} - {UNRECORDED})
+
     @property
     def recorded(self) -> Position:
         """The latest state up to this position whose epoch is known."""
@@ -134,7 +138,7 @@ def compare(
         return by_epochs
     if copy.last_tid > source.last_tid:
         return Ancestry.AHEAD
-    if is_same_timeline and recorded.pack_steps and _has_never_had(source, recorded.epochs):
+    if is_same_timeline and recorded.pack_steps and _has_all_epochs(source) and not source.shares_epoch(recorded):
         return Ancestry.DIVERGED  # the source was rolled back to before its first epoch, and has lost a pack
     # Look even if the epochs match: a machine that resumes from a memory snapshot stays in its epoch.
     presence = find(copy.last_tid)
@@ -177,7 +181,5 @@ def _is_recorded(position: Position) -> bool:
     return bool(position.epochs) and position.epochs[-1].id != UNRECORDED
 
 
-def _has_never_had(source: Position, epochs: tuple[Epoch, ...]) -> bool:
-    """Return whether the source's epoch history is complete, and has none of `epochs`."""
-    ids = {each.id for each in source.epochs}
-    return 0 < len(ids) < MAX_EPOCHS and ids.isdisjoint([UNRECORDED, *(each.id for each in epochs)])
+def _has_all_epochs(position: Position) -> bool:
+    return 0 < len(position.epochs) < MAX_EPOCHS and all(each.id != UNRECORDED for each in position.epochs)

@@ -91,11 +91,6 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
     return source._replace(position=check_history(archive, cluster, position))
 
 
-def database_names(cluster: Cluster) -> set[str]:
-    """Return the timeline ids that a backup of this database, from any of its sites, can have."""
-    return {cluster.history, cluster.site.role.history, *cluster.site.names} - {""}
-
-
 def require_same_database(archive: Archive, cluster: Cluster) -> None:
     """Raise BackupError if the archive is a backup of another database."""
     manifest = archive.manifest

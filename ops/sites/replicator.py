@@ -129,7 +129,7 @@ class Replicator:
                 f"cannot replicate from {self._address}: it replicates from this cluster, so neither site would "
                 "accept writes. Stop this follower"
             )
-        if may_follow and (last != Z64 or (following and role.history)):
+        if may_follow and (last != Z64 or (following and role.history)) and not copy.shares_epoch(position):
             self._require_same_database(role)
         if role.following and site.is_new_source(role):
             self._require_switch_allowed(role)
@@ -167,6 +167,8 @@ class Replicator:
 
         Without a common epoch, `Source.check` compares tids, and a joint commit has the same tid in each database.
         """
+        if role.history and not self._source.is_new_source(role):
+            return  # the same source, whose timeline id may have changed in a recovery
         if self._source.is_named() or not is_default_name(self._target.limits.database):
             origin = self._source.describe(role).origin
             if origin and origin not in {role.history, *self._target.site.names}:
@@ -400,7 +402,8 @@ def fence_old_primary(site: Cluster, target: Cluster, role: pb.Standing) -> None
         raise SiteRoleRefused(f"cannot fence {site.location}: that is this cluster, not the old primary site")
     # Only releases from before named databases recorded no origin.
     needs_origin = role.lineage.origin or not all(is_default_name(each.limits.database) for each in (site, target))
-    if needs_origin and not site.site.names & {role.lineage.origin, *target.site.names}:
+    has_other_origin = needs_origin and not site.site.names & {role.lineage.origin, *target.site.names}
+    if has_other_origin and not read_position(site).shares_epoch(read_position(target)):
         raise SiteRoleRefused(
             f"cannot fence {site.location}: it has another database than the one this cluster replicated"
         )

@@ -185,6 +185,10 @@ class ClusterSource(Source):
         last = copy.last_tid
         is_switch = bool(role.following) and self.is_new_source(role)
         if is_switch:
+            if role.lineage.origin not in site.site.names and not copy.shares_epoch(position):
+                raise SiteRoleRefused(
+                    f"cannot switch to {address}: it has another database than the one this cluster replicates"
+                )
             self._check_switch(role, last, address)
         if role.stopped and not site.site.accepts_writes:
             # If each site replicated from the other, neither could be promoted.
@@ -211,10 +215,6 @@ class ClusterSource(Source):
     def _check_switch(self, role: pb.Standing, last: bytes, address: str) -> None:
         """Raise SiteRoleRefused if this site cannot replace the source in `role`."""
         site = self.cluster.site
-        if role.lineage.origin not in site.names:
-            raise SiteRoleRefused(
-                f"cannot switch to {address}: it has another database than the one this cluster replicates"
-            )
         if site.generation < role.lineage.other:
             raise SiteRoleRefused(
                 f"{address} is out of date: this cluster replicates from {role.site}, which has the "

@@ -11,6 +11,8 @@ from tests.simulation.lifecycle.scenario import run_one
 from tests.simulation.mutants.lifecycle import CAUGHT
 
 SEED_COUNT = 20
+#: Seeds in which a copy must continue although a recovery has changed the timeline id of its source.
+RECOVERY_SEEDS = (149, 165, 295)
 #: Every mutant must be caught within this number of seeds.
 SEEDS = 200
 
@@ -24,7 +26,7 @@ def run():
 
 @pytest.mark.timeout(600)
 def test_copies_are_true_or_refuse(run):
-    outcomes = {seed: run(seed) for seed in range(SEED_COUNT)}
+    outcomes = {seed: run(seed) for seed in (*range(SEED_COUNT), *RECOVERY_SEEDS)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
     counts = sum((each.counts for each in outcomes.values()), Counter())
     for what in (
