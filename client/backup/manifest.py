@@ -26,6 +26,7 @@ from operator import itemgetter
 from typing import Any
 
 from raftstorage.proto.epochs import NO_POSITION, Epoch, Position
+from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -39,12 +40,16 @@ from raftstorage.proto.tids import (
 )
 from raftstorage.proto.tier import OWNER_PREFIX
 
+from .keys import get_key
 from .segment import BlockCache, Segment, SegmentWriter, TransactionHeader, require_zstd
-from .stores import BackupError, Exists, File, Missing, Refused, Store, Unavailable
+from .stores import BackupError, Corrupt, Exists, File, KeyMismatch, Missing, Refused, Store, Unavailable
 
 log = logging.getLogger(__name__)
 
 FORMAT = 1
+#: The format in the marker files of an encrypted backup. Its manifests and cuts have FORMAT inside the encryption.
+ENCRYPTED_FORMAT = 2
+_AGE_MAGIC = b"age-encryption.org/"
 #: File names count down from this number, so that a bucket listing starts with the latest manifest.
 MAX_MANIFEST_NUMBER = 10**12 - 1
 #: The number of most recent manifests that are never deleted.
@@ -475,9 +480,26 @@ class Archive:
                 return list(problems.values())
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
-        """Return the SHA-256 and size of each blob that the segments refer to, once each, sorted by SHA-256."""
+        """Return the digest and size of each blob that the segments refer to, once each, sorted by digest."""
         named = heapq.merge(*(self.segment(part).blobs() for part in self.manifest.parts if part.blobs))
         return (next(same) for _, same in groupby(named, key=itemgetter(0)))
+
+    def blob_digest(self, sha256: bytes) -> bytes:
+        """Return the digest that identifies a blob in this backup: its SHA-256, keyed if the backup is encrypted.
+
+        Segments and file names must use the same digest, because a prune merges the two sorted lists.
+        """
+        key = get_key(self.store)
+        return sha256 if key is None else key.hide_digest(sha256)
+
+    def stream_blob(self, digest: bytes) -> Iterator[bytes]:
+        """Yield a blob in chunks. Raises BackupError, at the latest after the last chunk, if it is corrupt."""
+        name, total = blob_name(digest), hashlib.sha256()
+        for data in self.store.stream(name):
+            total.update(data)
+            yield data
+        if self.blob_digest(total.digest()) != digest:
+            raise BackupError(f"{self.store.name}/{name} is corrupt: its checksum does not match")
 
     def require_usable_location(self) -> None:
         """Check the location before the first run. Raises NotEmpty if it contains files but no manifest."""
@@ -758,18 +780,32 @@ def _decode_segment_info(fields: dict[str, Any]) -> SegmentInfo:
 
 def read_checksummed(name: str, store: Store, noun: str) -> dict[str, Any]:
     """Read a file from `encode_checksummed`. Raises CorruptManifest, whose message calls the file a `noun`."""
-    data = b"".join(store.stream(name))
+    try:
+        data = b"".join(store.stream(name))
+    except Corrupt as error:
+        raise CorruptManifest(f"{error}. Remove it to fall back to the previous {noun}") from None
+    if data.startswith(_AGE_MAGIC):
+        raise _key_required(store)
     end = data.rfind(b' "sha256"')
     total = _CHECKSUM_LINE.fullmatch(data, max(end, 0))
     if total is None or hashlib.sha256(data[:end]).hexdigest().encode() != total[1]:
         raise CorruptManifest(f"{store.name}/{name} is corrupt: remove it to fall back to the previous {noun}")
     fields: dict[str, Any] = json.loads(data)
+    if fields["format"] == ENCRYPTED_FORMAT:
+        raise _key_required(store)
     if fields["format"] > FORMAT:
         raise BackupError(
             f"cannot read {store.name}/{name}: a newer release wrote this backup, in format "
             f"{fields['format']}. Upgrade raftstorage"
         )
     return fields
+
+
+def _key_required(store: Store) -> KeyMismatch:
+    return KeyMismatch(
+        f"cannot use {store.name}: the backup is encrypted, and no key was given. Name its key file with "
+        f"--key-file or {BACKUP_KEY_VARIABLE}"
+    )
 
 
 def _read_manifest(name: str, store: Store) -> Manifest:

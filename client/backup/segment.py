@@ -48,14 +48,14 @@ _FOOTER_MAGIC = b"RSB1"
 _INDEX_ENTRY = Struct(">8s8sQII?")
 #: Index entry of a frame: the tid of its first item, its offset, and its size.
 _FRAME = Struct(">8sQI")
-#: Index entry of a blob: its SHA-256 and its size.
+#: Index entry of a blob: its digest and its size.
 _BLOB = Struct(">32sQ")
 #: Size limit of a reader's cache of decompressed frames and index blocks.
 MAX_CACHE_BYTES = 32 << 20
 
 
 class BlobInfo(NamedTuple):
-    """The blob of a revision: its SHA-256, which is also its file name, its size, and its CRC32C."""
+    """The blob of a revision: its `Archive.blob_digest`, which is also its file name, its size, and its CRC32C."""
 
     digest: bytes
     size: int
@@ -426,7 +426,7 @@ class Segment:
         return self._read_cached(*blocks[-1][1:])[-_INDEX_ENTRY.size :][:8] if blocks else Z64
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
-        """Yield the SHA-256 and size of each blob, sorted by SHA-256."""
+        """Yield the digest and size of each blob, sorted by digest."""
         for _, at, size in self.directory["blobs"]:
             yield from _BLOB.iter_unpack(self._decompress(self._store.read(self.name, at, size)))
 

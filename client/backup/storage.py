@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 import shutil
 import tempfile
@@ -24,7 +23,7 @@ from raftstorage.proto.tids import Z64, format_tid_time, next_tid, previous_tid,
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
 from .locations import open_store
-from .manifest import Archive, SegmentInfo, blob_name
+from .manifest import Archive, SegmentInfo
 from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
 from .stores import BackupError, Missing
 
@@ -55,7 +54,7 @@ def _retry_with_latest_manifest(read: F) -> F:
 
 
 def open_backup(uri: str) -> BackupStorage:
-    """Open a backup from a URI: "backup:LOCATION", or "backup:LOCATION?at=TIME&blob_dir=DIRECTORY"."""
+    """Open a backup from a URI: "backup:LOCATION", with the optional parameters at, blob_dir and key_file."""
     location, mark, query = uri.removeprefix(SCHEME).rpartition("?")
     # `parse_qsl` is not used, because it would turn the "+" of a time zone into a space.
     options = (
@@ -65,11 +64,11 @@ def open_backup(uri: str) -> BackupStorage:
     )
     if not mark:
         location = query
-    unknown = options.keys() - {"at", "blob_dir"}
+    unknown = options.keys() - {"at", "blob_dir", "key_file"}
     if unknown or not location:
         raise ValueError(
-            f'invalid backup URI {uri}: expected "backup:LOCATION?at=TIME&blob_dir=DIRECTORY", where at and '
-            "blob_dir are optional"
+            f'invalid backup URI {uri}: expected "backup:LOCATION?at=TIME&blob_dir=DIRECTORY&key_file=FILE", '
+            "where all parameters are optional"
         )
     return BackupStorage(location, **options)
 
@@ -90,14 +89,21 @@ class BackupStorage:
         at: The point in time: a datetime, a tid, or either as a string. A time without a zone is in UTC. The
             default is the latest state in the backup.
         blob_dir: The directory for downloaded blobs. The default is a temporary directory that `close` deletes.
+        key_file: The key file of an encrypted backup. The default is the variable RAFTSTORAGE_BACKUP_KEY_FILE.
 
     Raises:
         NoSuchMoment: The backup cannot restore the requested point in time.
         BackupError: There is no backup at the location, or it cannot be read.
     """
 
-    def __init__(self, place: str, at: str | bytes | datetime | None = None, blob_dir: str | None = None) -> None:
-        self._archive = Archive(open_store(place))
+    def __init__(
+        self,
+        place: str,
+        at: str | bytes | datetime | None = None,
+        blob_dir: str | None = None,
+        key_file: str | Path | None = None,
+    ) -> None:
+        self._archive = Archive(open_store(place, key_file))
         if not self._archive.exists:
             raise BackupError(f"no backup found at {place}")
         manifest = self._archive.manifest
@@ -353,18 +359,14 @@ class BackupStorage:
         path = self._blob_dir / digest.hex()
         with self._lock:
             if not path.exists():
-                total, partial = hashlib.sha256(), path.with_suffix(f".{secrets.token_hex(4)}")
-                with partial.open("wb") as file:
-                    for data in self._archive.store.stream(blob_name(digest)):
-                        total.update(data)
-                        file.write(data)
-                if total.digest() != digest:
-                    partial.unlink()
-                    raise BackupError(
-                        f"{self._location}/{blob_name(digest)} is corrupt: its checksum does not match"
-                    )
-                partial.chmod(0o440)
-                partial.replace(path)
+                partial = path.with_suffix(f".{secrets.token_hex(4)}")
+                try:
+                    with partial.open("wb") as file:
+                        file.writelines(self._archive.stream_blob(digest))
+                    partial.chmod(0o440)
+                    partial.replace(path)
+                finally:
+                    partial.unlink(missing_ok=True)
         return str(path)
 
     def openCommittedBlobFile(self, oid: bytes, serial: bytes, blob: Any = None) -> Any:  # noqa: N802

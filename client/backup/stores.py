@@ -34,6 +34,14 @@ class Archived(BackupError, interface.Archived):
     """The file exists, but is in an archive storage class and cannot be read until it is retrieved."""
 
 
+class Corrupt(BackupError):
+    """An encrypted file fails authentication."""
+
+
+class KeyMismatch(BackupError):
+    """The key is wrong or missing, or a key was given for a plain backup. The files are not corrupt."""
+
+
 _BACKUP = interface.Purpose(
     "backup",
     allows_single_writer=True,

@@ -152,6 +152,9 @@ class FileSink(Pipe):
     def write(self, data: bytes) -> None:
         """Append `data` to the file. Raises OSError on failure."""
         self._actual_crc32c = crc32c(data, self._actual_crc32c)
+        self._append(data)
+
+    def _append(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
             count = os.pwrite(self.descriptor, rest, self.written)

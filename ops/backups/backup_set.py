@@ -15,7 +15,7 @@ from datetime import datetime
 from functools import reduce
 from typing import NamedTuple, TypeAlias
 
-from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.locations import open_subdirectory
 from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, parse_point
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.client.cluster import Cluster
@@ -86,13 +86,13 @@ class BackupSet:
     def archive(self, database_id: str) -> Archive:
         """Return a database's backup, which may not have been started yet."""
         if database_id not in self._archives:
-            store = open_store(self.location(database_id)) if database_id else self.store
+            store = open_subdirectory(self.store, f"{DATABASES}/{database_id}") if database_id else self.store
             self._archives[database_id] = Archive(store, skip_corrupt=self._skip_corrupt)
         return self._archives[database_id]
 
     def list_ids(self) -> list[str]:
         """Return the ids of the named databases that have a directory in the set."""
-        return sorted(filter(DATABASE_ID.fullmatch, open_store(f"{self.store.name}/{DATABASES}").names()))
+        return sorted(filter(DATABASE_ID.fullmatch, open_subdirectory(self.store, DATABASES).names()))
 
     def latest_cut(self) -> Cut | None:
         return next(self.cuts.read_all(skip_corrupt=self._skip_corrupt), None)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftstorage.client.backup.manifest import BLOBS, SEGMENTS, Archive, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import Revision, TransactionHeader
-from raftstorage.client.backup.stores import BackupError, Missing, Unavailable
+from raftstorage.client.backup.stores import BackupError, Corrupt, Missing, Unavailable
 from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups.source_site import check_history
 from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
@@ -65,12 +65,12 @@ class FileCheck:
         return found is not None and found.size == size
 
     def _handle_read_error(self, part: SegmentInfo) -> None:
-        """Rewrite a segment that failed to load, unless the store denies access to it."""
+        """Rewrite a segment that failed to load, unless the store denies access or it needs another key."""
         try:
             self._archive.store.read(part.name, 0, 1)
         except Unavailable:
             raise
-        except Missing:
+        except (Missing, Corrupt):
             pass
         except BackupError as error:
             self.unreadable.append(str(error))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import shutil
@@ -14,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from raftstorage.client.backup.manifest import Archive, SegmentInfo, blob_name
+from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker
@@ -225,16 +224,13 @@ class _Source:
 
 def download_blob(archive: Archive, blob: BlobInfo) -> IO[bytes]:
     """Download a blob to a temporary file, and verify its checksum."""
-    name = blob_name(blob.digest)
     # the caller closes the file
     file = tempfile.TemporaryFile(prefix="raftstorage-blob-")  # noqa: SIM115
-    total = hashlib.sha256()
-    for data in archive.store.stream(name):
-        total.update(data)
-        file.write(data)
-    if total.digest() != blob.digest:
+    try:
+        file.writelines(archive.stream_blob(blob.digest))
+    except BaseException:
         file.close()
-        raise BackupError(f"{archive.store.name}/{name} is corrupt: its checksum does not match")
+        raise
     file.seek(0)
     return file
 

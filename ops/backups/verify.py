@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import heapq
 from collections.abc import Callable, Iterator
 from itertools import groupby
 
 from raftstorage.client.backup.external_sort import ExternalSorter
-from raftstorage.client.backup.manifest import Archive, SegmentInfo, blob_name
+from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import IndexEntry, Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.proto.records import references
@@ -37,17 +36,10 @@ def verify(archive: Archive, on_bytes: Callable[[int], object] = lambda _: None)
     if problems:
         return problems
     for digest, _ in archive.blobs():
-        name, total, length = blob_name(digest), hashlib.sha256(), 0
         try:
-            for data in archive.store.stream(name):
-                total.update(data)
-                length += len(data)
+            on_bytes(sum(map(len, archive.stream_blob(digest))))
         except BackupError as error:
             problems.append(str(error))
-            continue
-        if total.digest() != digest:
-            problems.append(f"{archive.store.name}/{name} is corrupt: its checksum does not match")
-        on_bytes(length)
     return problems + [
         f"object {oid.hex()} refers to {other.hex()}, which is missing"
         for oid, other in _dangling_references(archive)

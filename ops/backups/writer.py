@@ -8,6 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
@@ -35,6 +36,7 @@ from raftstorage.ops.backups.source_site import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
+from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
 
@@ -219,15 +221,17 @@ def split_page(page: pb.Transactions) -> Iterator[pb.Transactions]:
 
 
 class _HashingSink(FileSink):
-    """Hashes a blob and starts its writeback to disk while it is being downloaded."""
+    """Hashes a download, passes it to the writer of the file `descriptor`, and starts the file's writeback."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, writer: Writer) -> None:
         super().__init__(descriptor)
+        self._writer = writer
         self.total = hashlib.sha256()
         self._begun = 0
 
-    def write(self, data: bytes) -> None:
-        super().write(data)
+    def _append(self, data: bytes) -> None:
+        self._writer.write(data)
+        self.written += len(data)
         self.total.update(data)
         if self.written - self._begun >= SYNC_BYTES:
             self._begun = self.written
@@ -397,10 +401,16 @@ class _Run:
 
     def copy_blob(self, oid: bytes, tid: bytes, blob: pb.Blob) -> BlobInfo:
         store = self._archive.store
-        path = store.create_temporary_file()
+        path, attempt = store.create_temporary_file(), ExitStack()
+
+        def create_sink(descriptor: int) -> _HashingSink:
+            attempt.close()  # a download starts again if a replica's copy is corrupt
+            return _HashingSink(descriptor, attempt.enter_context(store.open_temporary_file(path)))
+
         try:
-            with path.open("r+b") as file:
-                digest = download(self._cluster, oid, tid, tid, file.fileno(), _HashingSink).total.digest()
+            with path.open("r+b") as file, attempt:
+                sink = download(self._cluster, oid, tid, tid, file.fileno(), create_sink)
+            digest = self._archive.blob_digest(sink.total.digest())
             if digest not in self._uploaded:  # some stores throttle repeated writes of one key
                 self._uploaded.add(digest)
                 store.move_in(path, blob_name(digest))

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
@@ -47,6 +48,7 @@ backup_app = typer.Typer(
 
 @backup_app.command()
 @cli_command
+@with_key_file
 def make(
     place: BackupLocation,
     from_: Annotated[str, database_option("--from", role="The database to back up")] = DEFAULT_ADDRESSES,
@@ -133,6 +135,7 @@ def _print_outcome(outcome: Outcome, as_json: bool) -> None:
 
 @backup_app.command("list")
 @cli_command
+@with_key_file
 def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     """List the points in time that can be restored, and show how current the backup is.
 
@@ -148,6 +151,7 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
 
 @backup_app.command()
 @cli_command
+@with_key_file
 def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
     """Verify all checksums in a backup, and check for dangling object references.
 
@@ -163,6 +167,7 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 
 @backup_app.command("try")
 @cli_command
+@with_key_file
 def try_(
     place: BackupLocation,
     from_: Annotated[
@@ -195,6 +200,7 @@ def try_(
 
 @backup_app.command()
 @cli_command
+@with_key_file
 def prune(
     place: BackupLocation,
     keep: Annotated[
@@ -235,3 +241,19 @@ def prune(
         with ProgressBars().track_count("pruning", "segments") as update:
             prune_module.prune(archive, rules, on_progress=update)
         list_(place, as_json)
+
+
+@backup_app.command()
+@cli_command
+def keygen(file: Annotated[Path, typer.Argument(help="The key file to create. It must not exist.")]) -> None:
+    """Create a key for encrypted backups.
+
+    Pass the file with --key-file to every command that uses the backup. The `age` tool accepts the file too.
+    """
+    from raftstorage.client.backup.keys import create_key_file
+
+    echo(
+        f"created the backup key {create_key_file(file).id} in {file}\n"
+        "Keep a copy away from the cluster and the backup, such as in a password manager. Without the key, nobody "
+        "can restore the backup."
+    )

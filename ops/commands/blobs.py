@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses, require_existing
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
@@ -244,6 +245,7 @@ def verify(
 
 @blobs_app.command()
 @cli_command
+@with_key_file
 def repair(
     location: _Location,
     backup: Annotated[

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 from raftstorage.node.diagnostics.databases import summarize_databases
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, STATUS_TIMEOUT_SECONDS, query_cluster, split_location
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.database import apply_uri, database_uri_option
 from raftstorage.ops.errors import require_browse
 from raftstorage.ops.options import ClusterTimeout
@@ -15,6 +16,7 @@ from raftstorage.proto.databases import join_database
 
 
 @cli_command
+@with_key_file
 def browse(
     addresses: Annotated[str, database_uri_option()] = DEFAULT_ADDRESSES,
     port: Annotated[

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import require_zodb
@@ -46,6 +47,7 @@ _SameDatabase = Annotated[
 
 
 @cli_command
+@with_key_file
 def import_(
     source: Annotated[
         str,

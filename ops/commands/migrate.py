@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import open_objects
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 
 @cli_command
+@with_key_file
 def migrate(
     addresses: ApplicationDatabaseOption = DEFAULT_ADDRESSES,
     module: Annotated[

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.admin.databases import require_whole_cluster
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError
@@ -18,6 +19,7 @@ from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
 
 @cli_command
+@with_key_file
 def restore(
     place: BackupLocation,
     directory: Annotated[

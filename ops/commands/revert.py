@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
 from raftstorage.ops.progress import ProgressBars
@@ -42,6 +43,7 @@ class Shared(StrEnum):
 
 
 @cli_command
+@with_key_file
 def revert(
     path: Annotated[
         str,

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import open_objects
 from raftstorage.ops.options import ApplicationDatabaseOption, timeout_option
 from raftstorage.ops.terminal import cli_command, echo
@@ -26,6 +27,7 @@ transaction.begin() to see what other clients have committed.
 
 
 @cli_command
+@with_key_file
 def shell(
     addresses: ApplicationDatabaseOption = DEFAULT_ADDRESSES,
     command: Annotated[str, typer.Option("--command", "-c", help="Run this Python code and exit.")] = "",

@@ -18,6 +18,7 @@ from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import ClusterConnections, check_addresses, normalize_site
 from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
@@ -49,6 +50,7 @@ YEAR_SECONDS = 365 * 86_400.0
 
 
 @cli_command
+@with_key_file
 def promote(
     addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
     without_answer: Annotated[
@@ -407,6 +409,7 @@ def _describe_tid(tid: bytes) -> str:
 
 
 @cli_command
+@with_key_file
 def follow(
     site: Annotated[
         str,

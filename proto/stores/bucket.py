@@ -9,7 +9,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from http import HTTPStatus
 from itertools import count, islice, pairwise
@@ -256,6 +256,9 @@ class BucketStore:
         descriptor, path = tempfile.mkstemp(prefix=f"raftstorage-{self.purpose.noun.replace(' ', '-')}-")
         os.close(descriptor)
         return Path(path)
+
+    def open_temporary_file(self, path: Path) -> AbstractContextManager[Writer]:
+        return path.open("wb")
 
     def move_in(self, path: Path, name: str) -> None:
         size = path.stat().st_size

@@ -9,7 +9,7 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 from raftstorage.proto.util.files import start_writeback, sync, sync_directory
@@ -105,6 +105,9 @@ class DirectoryStore:
             path = self._partial_path("new")
             path.touch()
             return path
+
+    def open_temporary_file(self, path: Path) -> AbstractContextManager[Writer]:
+        return path.open("wb")
 
     def move_in(self, path: Path, name: str) -> None:
         target = self._path / name

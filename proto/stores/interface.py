@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
+
+#: The environment variable with the path of the key file for encrypted backups.
+BACKUP_KEY_VARIABLE = "RAFTSTORAGE_BACKUP_KEY_FILE"
 
 
 class StoreError(Exception):
@@ -80,7 +84,10 @@ class Store(Protocol):
         """Create a file atomically. Raises Exists if the name is taken, even by a concurrent writer."""
 
     def create_temporary_file(self) -> Path:
-        """Create an empty local file to fill and pass to `move_in`."""
+        """Create an empty local file to fill with `open_temporary_file` and pass to `move_in`."""
+
+    def open_temporary_file(self, path: Path) -> AbstractContextManager[Writer]:
+        """Open a temporary file to replace its contents. Raises OSError."""
 
     def move_in(self, path: Path, name: str) -> None:
         """Move a temporary file into the store. An existing file with that name must have the same content."""

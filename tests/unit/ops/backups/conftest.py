@@ -1,8 +1,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
+from raftstorage.client.backup.keys import create_key_file
+from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 
 from tests.unit.ops.backups.object_store import ObjectStore
 
@@ -32,3 +35,11 @@ def bucket(s3: ObjectStore, request: pytest.FixtureRequest, monkeypatch: pytest.
     s3.requests.clear()
     yield f"s3://{name}"
     s3.choose_fault = lambda request: None
+
+
+@pytest.fixture
+def key_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A new key file, which encrypts every backup of the test."""
+    create_key_file(path := tmp_path / "backup.key")
+    monkeypatch.setenv(BACKUP_KEY_VARIABLE, str(path))
+    return path

@@ -1,7 +1,7 @@
 """Model test of retention: two simulated years of commits, deletions, blobs, packs, runs, prunes and clock errors.
 
 The oracle is a list of states and the retention rule. It shares no code with the planner. `--thorough` runs more
-and denser histories, and `--seed` repeats one.
+and denser histories, and `--seed` repeats one. Every second backup is encrypted.
 """
 
 import hashlib
@@ -82,7 +82,7 @@ class Model:
     def record_commit(self, blobs=()):
         tid = self.db.storage.lastTransaction()
         (transaction,) = self.db.storage.iterator(tid, tid)
-        digests = {blob._p_oid: hashlib.sha256(content).hexdigest() for blob, content in blobs}
+        digests = {blob._p_oid: hashlib.sha256(content).digest() for blob, content in blobs}
         self.revisions |= {record.oid: (tid, digests.get(record.oid)) for record in transaction}
         self.unsaved.append(State(tid, self.clock.now, dict(self.documents), dict(self.revisions)))
 
@@ -168,7 +168,8 @@ class Model:
         archive = Archive(open_store(self.location))
         assert verify(archive) == []
         digests = {digest for state in self.saved for _, digest in state.revisions.values()}
-        assert {path.name for path in self.directory.glob("blobs/*/*")} <= digests
+        names = {archive.blob_digest(digest).hex() for digest in digests if digest}
+        assert {path.name for path in self.directory.glob("blobs/*/*")} <= names
         segment_files = {f"segments/{path.name}" for path in self.directory.glob("segments/*")}
         assert segment_files == {part.name for part in archive.manifest.parts}
         oldest_recent = [state for state in self.saved if state.time < self.last_run - keep.days * DAY][-1]
@@ -183,7 +184,9 @@ def pytest_generate_tests(metafunc):
     metafunc.parametrize("number", range(30 if metafunc.config.getoption("--thorough") else 2))
 
 
-def test_retention_matches_the_model(number, rng, tmp_path, monkeypatch):
+def test_retention_matches_the_model(number, rng, tmp_path, monkeypatch, request):
+    if number % 2:
+        request.getfixturevalue("key_file")
     keep = rng.choice(
         (Retention(7, 4, 12), Retention(30, 0, 3, 2), Retention(7), Retention(0, 8), Retention(60, 12, 24))
     )
