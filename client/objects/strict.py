@@ -234,7 +234,7 @@ def guard_thread_transaction() -> Iterator[None]:
         manager._guarded_blocks -= 1
         if not manager._guarded_blocks:
             for name in (*_REPLACEMENTS, "get", "_guarded_blocks"):
-                delattr(manager, name)
+                vars(manager).pop(name, None)  # an interrupt may have left only some of the guards
 
 
 def is_guarded(manager: Any) -> bool:

@@ -28,6 +28,7 @@ from persistent.wref import WeakRef
 from raftstorage.client import Blob, ConflictError, ConnectionStateError, UntrackedChange
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection
+from raftstorage.client.objects import strict as strict_module
 from transaction.interfaces import NoTransaction
 from ZODB.POSException import InvalidObjectReference
 
@@ -361,3 +362,18 @@ def test_nested_transactions_and_two_databases() -> None:
             car.name = "two"
         with two.transaction() as connection:
             assert (connection.root["car"].name, connection.root["seen"]) == ("two", "one")
+
+
+def test_an_interrupt_while_guards_are_installed_does_not_break_the_next_block(monkeypatch) -> None:
+    install = strict_module._install_guards
+
+    def install_and_interrupt(*arguments):
+        install(*arguments)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(strict_module, "_install_guards", install_and_interrupt)
+    with pytest.raises(KeyboardInterrupt), strict_module.guard_thread_transaction():
+        pass
+    with strict_module.guard_thread_transaction():
+        assert strict_module.is_guarded(transaction.manager.manager)
+    assert not strict_module.is_guarded(transaction.manager.manager)
