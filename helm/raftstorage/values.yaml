@@ -178,6 +178,7 @@ follow:
   tlsSecretName: ""              # writer certificate and ca.crt for the primary site; empty uses this cluster's
   secretName: ""                 # secret with credentials for the primary site's backup; see `backup.secretName`
   filesSecretName: ""            # secret whose keys are mounted as files in /store; see `backup.filesSecretName`
+  encryptionSecretName: ""       # secret with the key of the primary site's backup; see `backup.encryptionSecretName`
   serviceAccount:
     annotations: {}              # annotations of the follower's service account, for workload identity
   env: {}                        # extra environment variables of the follower, such as AWS_REGION
@@ -194,6 +195,9 @@ backup:
   # 7d,4w,12m keeps all of 7 days, 4 weekly and 12 monthly points; empty keeps everything
   keep: ""
   requireExisting: true          # fail if the backup recorded for `to` is missing; the first run still works
+  # A secret whose entry `backup.key`, from `raftstorage backup keygen`, encrypts the backup. A new key needs an empty
+  # location in `to`.
+  encryptionSecretName: ""
   # A secret with credentials for the object store. Its keys, such as AWS_ACCESS_KEY_ID, become environment variables.
   secretName: ""
   serviceAccount:

@@ -119,6 +119,15 @@ automountServiceAccountToken: false
 {{- $mount := dict "name" "store" "mountPath" "/store" "readOnly" true }}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
 {{- end }}
+{{- with .values.encryptionSecretName }}
+{{- $_ := set $.pod "volumes" (append $.pod.volumes (dict "name" "encryption" "secret" (dict "secretName" .))) }}
+{{- $mount := dict "name" "encryption" "mountPath" "/encryption" "readOnly" true }}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
+{{- /* The variable is for `kubectl exec`. The option makes an older image fail instead of writing a plain backup. */}}
+{{- $variable := dict "name" "RAFTSTORAGE_BACKUP_KEY_FILE" "value" "/encryption/backup.key" }}
+{{- $_ := set $container "env" (append $container.env $variable) }}
+{{- $_ := set $container "args" (append $container.args (printf "--key-file=%s" $variable.value)) }}
+{{- end }}
 {{- with .values.secretName }}
 {{- $_ := set $container "envFrom" (list (dict "secretRef" (dict "name" .))) }}
 {{- end }}

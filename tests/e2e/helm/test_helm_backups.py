@@ -81,6 +81,18 @@ def test_files_secret_is_mounted_in_every_pod_that_uses_the_store(helm):
         assert {"name": "store", "mountPath": "/store", "readOnly": True} in pod["containers"][0]["volumeMounts"]
 
 
+def test_every_pod_that_uses_an_encrypted_backup_gets_its_key(helm):
+    values = ["backup.to=s3://ours", "backup.encryptionSecretName=ours"]
+    manifests = parse(template(helm, [*values, "follow.site=s3://theirs", "follow.encryptionSecretName=theirs"]))
+    for name, secret in (("backup", "ours"), ("backup-try", "ours"), ("follower", "theirs")):
+        pod = task_pod(manifests, name)["spec"]
+        (container,) = pod["containers"]
+        assert {"name": "encryption", "secret": {"secretName": secret}} in pod["volumes"]
+        assert {"name": "encryption", "mountPath": "/encryption", "readOnly": True} in container["volumeMounts"]
+        assert {"name": "RAFTSTORAGE_BACKUP_KEY_FILE", "value": "/encryption/backup.key"} in container["env"]
+        assert "--key-file=/encryption/backup.key" in command(pod)
+
+
 def test_network_policy_lets_backups_reach_their_store(helm: str) -> None:
     """Without this policy, a namespace that denies egress by default would block backups."""
     sets = ["networkPolicy.enabled=true", "ports.grpc=7000"]
