@@ -67,6 +67,7 @@ nav:
       - Backup: operations/backup.md
       - Point-in-time restore: operations/restore.md
       - Backup retention: operations/retention.md
+      - Encrypted backups: operations/encryption.md
       - Object stores: operations/object-stores.md
       - Recovering from quorum loss: operations/quorum-loss.md
       - Multi-site disaster recovery: operations/disaster-recovery.md
