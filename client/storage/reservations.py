@@ -129,7 +129,8 @@ class _LostAttempt(NamedTuple):
 _lost: WeakKeyDictionary[object, _LostAttempt] = WeakKeyDictionary()
 _held: WeakKeyDictionary[object, Reservation] = WeakKeyDictionary()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=lambda: (_lost.clear(), _held.clear()))
+    os.register_at_fork(after_in_child=_lost.clear)
+    os.register_at_fork(after_in_child=_held.clear)
 
 
 def _current_contender() -> object:
