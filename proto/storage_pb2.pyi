@@ -246,7 +246,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., takes_gathered: _Optional[bool] = ..., catches_up: _Optional[bool] = ..., database: _Optional[str] = ..., allows_fallback: _Optional[bool] = ..., process_token: _Optional[int] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves", "witnesses")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +270,7 @@ class Welcome(_message.Message):
     HOST_ID_FIELD_NUMBER: _ClassVar[int]
     MAX_CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
     RESERVES_FIELD_NUMBER: _ClassVar[int]
+    WITNESSES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -293,7 +294,8 @@ class Welcome(_message.Message):
     host_id: str
     max_chunk_bytes: int
     reserves: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ...) -> None: ...
+    witnesses: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ..., witnesses: _Optional[bool] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing")
@@ -564,19 +566,23 @@ class Revision(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., size: _Optional[int] = ..., no_data: _Optional[bool] = ...) -> None: ...
 
 class ReadBarrier(_message.Message):
-    __slots__ = ("known", "local", "all_databases", "with_position")
+    __slots__ = ("known", "local", "all_databases", "with_position", "witnesses", "term_only")
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     LOCAL_FIELD_NUMBER: _ClassVar[int]
     ALL_DATABASES_FIELD_NUMBER: _ClassVar[int]
     WITH_POSITION_FIELD_NUMBER: _ClassVar[int]
+    WITNESSES_FIELD_NUMBER: _ClassVar[int]
+    TERM_ONLY_FIELD_NUMBER: _ClassVar[int]
     known: bytes
     local: bool
     all_databases: bool
     with_position: bool
-    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ...) -> None: ...
+    witnesses: _containers.RepeatedScalarFieldContainer[int]
+    term_only: bool
+    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ..., witnesses: _Optional[_Iterable[int]] = ..., term_only: _Optional[bool] = ...) -> None: ...
 
 class ReadPoint(_message.Message):
-    __slots__ = ("last_tid", "databases", "position")
+    __slots__ = ("last_tid", "databases", "position", "node_id", "leader")
     class DatabasesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -587,10 +593,14 @@ class ReadPoint(_message.Message):
     LAST_TID_FIELD_NUMBER: _ClassVar[int]
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
     last_tid: bytes
     databases: _containers.ScalarMap[str, bytes]
     position: Position
-    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+    node_id: int
+    leader: Leader
+    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., node_id: _Optional[int] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("last_tid", "pack_steps", "epochs")
