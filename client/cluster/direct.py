@@ -17,6 +17,7 @@ from struct import Struct
 from google.protobuf.message import DecodeError
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.retry import Send
+from raftstorage.client.routing.witnesses import WitnessedBarrier, rank_witnesses
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.calls import Endpoint, configure_socket
 from raftstorage.proto.transport.channels import CALLS_METHOD, MAX_MESSAGE_BYTES
@@ -42,6 +43,8 @@ OVERDUE_SECONDS = 0.5
 #: Maximum wait for a read barrier on a direct stream. This leaves the event loop the rest of
 #: LATEST_TID_WAIT_SECONDS to query other replicas.
 BARRIER_TIMEOUT_SECONDS = 0.25
+#: Once a barrier has taken this long, its witnesses get only the rest of its timeout, but at least this long.
+MIN_WITNESS_TIMEOUT_SECONDS = 0.02
 #: Idle streams are closed after this time, because many proxies close idle connections after a minute.
 IDLE_TIMEOUT_SECONDS = 50.0
 #: The kinds of calls that may be sent on direct streams, and the maximum request size. Read barriers use the
@@ -51,6 +54,7 @@ DIRECT_CALLS, MAX_DIRECT_BYTES = frozenset({"load_before", "vote", "finish", "co
 RECEIVE_BYTES = 64 << 10
 #: The layout of C's `struct timeval`.
 _TIMEVAL = Struct("@ll")
+_TERM_REQUEST = pb.Request(id=1, read_barrier=pb.ReadBarrier(term_only=True)).SerializeToString()
 
 
 def supported_direct_calls(welcome: pb.Welcome) -> frozenset[str]:
@@ -80,8 +84,9 @@ class DirectStream:
     The stream belongs to the replica's session and uses the session's `endpoint`. It alternates strictly between
     one Request and the Event that responds to it.
 
-    The constructor and `call` raise TlsError or OSError if the connection fails, and TimeoutError after `timeout`
-    seconds. The timeout is extended while a large response keeps arriving, to allow for a slow network.
+    Connecting, sending and receiving raise TlsError or OSError if the connection fails, and TimeoutError after
+    `timeout` seconds. The timeout is extended while a large response keeps arriving, to allow for a slow network.
+    After an error, the stream must not be used again.
     """
 
     def __init__(self, replica: Replica, endpoint: Endpoint, timeout: float) -> None:
@@ -111,7 +116,12 @@ class DirectStream:
             raise
 
     def call(self, request: bytes, timeout: float) -> pb.Event:
-        """Send a serialized Request and return the response. After an error, the stream must not be used again."""
+        """Send a serialized Request and return the response."""
+        self.send(request, timeout)
+        return self.receive(timeout)
+
+    def send(self, request: bytes, timeout: float) -> None:
+        """Send a serialized Request. `receive` must follow."""
         if self._ended:
             raise ConnectionError("the node closed the stream")
         self.last_used = time.monotonic()
@@ -124,6 +134,14 @@ class DirectStream:
             else:
                 self._wire.send(self._stream, request)
                 self._flush()
+        except BlockingIOError:
+            raise TimeoutError("the node did not accept the request in time") from None
+
+    def receive(self, timeout: float) -> pb.Event:
+        """Return the response to the request that was sent."""
+        if timeout != self._socket_timeout:
+            self._set_socket_timeout(timeout)
+        try:
             return pb.Event.FromString(self._read_message(timeout))
         except BlockingIOError:
             raise TimeoutError("the node did not respond in time") from None
@@ -221,7 +239,7 @@ class DirectStreamPool:
         return self.call(replica, _request_prefix(kind, len(data)) + data, timeout, needs_leader=needs_leader)
 
     def read_point(self, known: bytes) -> bytes:
-        """Query the leader for the latest tid committed before this call.
+        """Query the leader for the latest tid committed before this call. See `routing/witnesses.py`.
 
         The invalidations after tid `known` follow on the session stream. Returns b"" if the query has to go
         through the event loop instead.
@@ -229,21 +247,52 @@ class DirectStreamPool:
         leader = self._table.leader()
         if leader is None or leader.suspect or "read_barrier" not in leader.direct_calls:
             return b""
-        request = pb.Request()
-        request.id, request.read_barrier.known = 1, known
-        try:
-            event = self.call(
-                leader,
-                request.SerializeToString(),
-                min(self._table.hedge_delay(leader), BARRIER_TIMEOUT_SECONDS),
-                needs_leader=True,
-            )
-        except OSError:
-            return b""
-        if event is None:
+        stream = self._acquire(leader, needs_leader=True)
+        if stream is None:
             self.open_in_background(leader.address)
             return b""
-        return event.read_point.last_tid
+        pending = [stream]
+        try:
+            self._acquire_witnesses(leader, pending)
+            return self._run_barrier(pending, known, min(self._table.hedge_delay(leader), BARRIER_TIMEOUT_SECONDS))
+        except OSError:
+            return b""
+        finally:
+            for each in pending:  # their responses may still arrive
+                each.close()
+
+    def _acquire_witnesses(self, leader: Replica, streams: list[DirectStream]) -> None:
+        """Append the streams of enough witnesses to `streams`, which has the leader's, or else append none."""
+        candidates, needed = rank_witnesses(self._table, leader)
+        for replica in candidates:
+            if (stream := self._acquire(replica)) is None:
+                self.open_in_background(replica.address)
+                continue
+            streams.append(stream)
+            if len(streams) > needed:
+                return
+        while len(streams) > 1:
+            self._release(streams.pop())
+
+    def _run_barrier(self, pending: list[DirectStream], known: bytes, timeout: float) -> bytes:
+        """Query the leader, whose stream is first, and the witnesses. Each finished stream leaves `pending`."""
+        leader, *witnesses = pending
+        barrier = WitnessedBarrier([each.replica for each in witnesses], known)
+        data, started = barrier.request.SerializeToString(), time.monotonic()
+        leader.send(_request_prefix("read_barrier", len(data)) + data, timeout)
+        for stream in witnesses:
+            stream.send(_TERM_REQUEST, timeout)
+        point = self._complete(pending.pop(0), timeout).read_point
+        leader_seconds = elapsed = time.monotonic() - started
+        for stream in witnesses:
+            left = timeout - elapsed if elapsed > MIN_WITNESS_TIMEOUT_SECONDS else timeout  # saves system calls
+            try:
+                theirs = self._complete(pending.pop(0), max(left, MIN_WITNESS_TIMEOUT_SECONDS)).read_point
+            except OSError:
+                theirs = pb.ReadPoint()
+            before, elapsed = elapsed, time.monotonic() - started
+            barrier.record_witness(stream.replica, theirs, point, leader_seconds + elapsed - before)
+        return barrier.confirm_tid(point)
 
     def call(
         self, replica: Replica, request: bytes, timeout: float, *, needs_leader: bool = False
@@ -254,34 +303,37 @@ class DirectStreamPool:
         no response arrives within `timeout` seconds, or if `needs_leader` is true and the replica loses
         leadership.
         """
-        if self._pid != os.getpid():  # after a fork, the streams and connecting threads belong to the parent
-            self._pid = os.getpid()
-            for inherited in (*self._idle, *self._busy):
-                inherited.close()
-            for state in (self._idle, self._busy, self._connecting):
-                state.clear()
-        stream = self._acquire(replica)
-        if stream is None:
-            return None
-        stream.needs_leader = needs_leader
+        stream = self._acquire(replica, needs_leader)
+        return None if stream is None else self._complete(stream, timeout, request)
+
+    def _complete(self, stream: DirectStream, timeout: float, request: bytes = b"") -> pb.Event:
+        """Return the response to `request`, or else to the request that was sent. Release or close the stream."""
         self._busy.add(stream)
         try:
-            event = stream.call(request, timeout)
+            event = stream.call(request, timeout) if request else stream.receive(timeout)
         except BaseException as error:  # after Ctrl-C, for example, the stream still has a response pending
             stream.close()
             if isinstance(error, TimeoutError):
-                self._reuse_at[replica.address] = time.monotonic() + RETRY_DELAY_SECONDS
+                self._reuse_at[stream.replica.address] = time.monotonic() + RETRY_DELAY_SECONDS
             raise
         finally:
             self._busy.discard(stream)
         self._release(stream)
         return event
 
-    def _acquire(self, replica: Replica) -> DirectStream | None:
+    def _acquire(self, replica: Replica, needs_leader: bool = False) -> DirectStream | None:
+        """Take an idle stream to `replica`. The caller must release or close it."""
+        if self._pid != os.getpid():  # after a fork, the streams and connecting threads belong to the parent
+            self._pid = os.getpid()
+            for inherited in (*self._idle, *self._busy):
+                inherited.close()
+            for state in (self._idle, self._busy, self._connecting):
+                state.clear()
         if replica.address in self._reuse_at and time.monotonic() < self._reuse_at[replica.address]:
             return None
         for stream in self._idle[::-1]:
             if stream.endpoint is replica.endpoint and _try_remove(stream, self._idle):
+                stream.needs_leader = needs_leader
                 return stream
         return None
 

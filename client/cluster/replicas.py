@@ -584,6 +584,8 @@ class Replicas:
         self.limits.level = max(self.limits.level, leader.level)
         if sender_id == leader.node_id and leader.members:
             self._drop_non_members({member.address for member in leader.members})
+            if leader.term >= self.table.term:
+                self.table.voters = frozenset(each.node_id for each in leader.members if not each.learner)
         self._dial_members(leader)
         before = self.table.leader_id
         changed = self.table.update_leader(leader)

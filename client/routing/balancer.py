@@ -46,6 +46,8 @@ class Replica:
         chunk_bytes: The size of the blob chunks to send. An upload raises it if the connection is fast.
         partial_bytes: Returns how many bytes of an incomplete message have arrived.
         has_direct_waiter: True if a direct stream is waiting for this replica's response.
+        is_witness_capable: See `Welcome.witnesses` in storage.proto.
+        witness_seconds: The smoothed duration of the read barriers in which the replica was a witness.
     """
 
     address: str
@@ -66,6 +68,8 @@ class Replica:
     chunk_bytes: int = BLOB_CHUNK_BYTES
     partial_bytes: Callable[[], int] = int
     has_direct_waiter: bool = False
+    is_witness_capable: bool = False
+    witness_seconds: float = 0.0
 
 
 @dataclass(slots=True)
@@ -84,6 +88,8 @@ class ReplicaTable:
     #: Returns a new replica's initial `virtual_reads`. A random value keeps clients from all starting on one
     #: replica.
     initial_reads: Callable[[], float] = float
+    #: The node ids of the voters, as the leader last reported them.
+    voters: frozenset[int] = frozenset()
     _max_virtual_reads: float = 0.0  # the highest `virtual_reads` at which a replica was chosen
     # the last replica read from, and its remaining consecutive reads
     _sticky: tuple[Replica | None, int] = (None, 0)
@@ -118,7 +124,8 @@ class ReplicaTable:
         return [replica for replica in tuple(self.replicas.values()) if replica.connected]
 
     def update_placement(self, replica: Replica, welcome: pb.Welcome) -> None:
-        """Record the zone, the read weight and the chunk size that a replica reported in its handshake."""
+        """Record the zone, the read weight and the capabilities that a replica reported in its handshake."""
+        replica.is_witness_capable = welcome.witnesses
         replica.max_chunk_bytes = welcome.max_chunk_bytes or BLOB_CHUNK_BYTES
         replica.chunk_bytes = BLOB_CHUNK_BYTES  # the speed of a new connection is unknown
         replica.zone = welcome.zone

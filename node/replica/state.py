@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -11,6 +11,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.quorum import has_quorum
 from raftstorage.node.raft.types import Config, Entry, FetchSnapshot, Message, Role, RoleChange
 from raftstorage.node.replica.admission import Amount, PendingIO
 from raftstorage.node.replica.apply import Applier
@@ -242,6 +243,20 @@ class DriverView(Listeners):
     def is_ready_leader(self) -> bool:
         """Whether this node is the leader and has applied its term's no-op, and thus all earlier commits."""
         return self._core.role is Role.LEADER and self._ready_term == self._core.term
+
+    def can_read_with_witnesses(self, witnesses: Iterable[int]) -> bool:
+        """Return whether this node has applied every commit, provided that `witnesses` are still in its term.
+
+        While no membership change is in progress, the next leader needs the vote of this node or of a witness.
+        """
+        core = self._core
+        return (
+            self._running
+            and self.is_ready_leader
+            and core.membership_index <= core.commit_index <= self.applied_index  # a follower can apply first
+            and len(core.voters) == 1
+            and has_quorum(core.voters, {core.node_id, *witnesses})
+        )
 
     def quorum_voter_sets(self) -> tuple[frozenset[int], ...]:
         """Return the sets of voters. The leader needs a majority in every set.

@@ -255,7 +255,7 @@ def _internal_error() -> pb.Event:
 class ReadBarriers:
     """Handles ReadBarrier requests. Use it from the event loop.
 
-    Each request runs in its own task, and the number of pending requests is limited.
+    A request that needs ReadIndex runs in its own task, and the number of such requests is limited.
     """
 
     bound = Amount(MAX_BARRIERS, MAX_BARRIERS * BARRIER_BYTES)
@@ -266,6 +266,12 @@ class ReadBarriers:
 
     def handle(self, request: pb.ReadBarrier, responder: Responder) -> None:
         session = responder.session
+        if request.term_only:  # the client stays idle here, because the leader sends its invalidations
+            responder(self._report_term())
+            return
+        if request.witnesses and self._driver.node.can_read_with_witnesses(request.witnesses):
+            self._respond(responder, self._report_term())
+            return
         if request.local:
             self._respond(responder)
             return
@@ -300,14 +306,23 @@ class ReadBarriers:
         else:
             self._respond(responder)
 
-    def _respond(self, responder: Responder) -> None:
+    def _report_term(self) -> pb.Event:
+        """Return a ReadPoint with this node's term and leader, and its timeline: terms repeat after a rollback."""
+        node, event = self._driver.node, pb.Event()
+        event.read_point.node_id, leader = node.node_id, event.read_point.leader
+        leader.term, leader.node_id, leader.history = node.term, node.leader, node.committed_membership.history
+        return event
+
+    def _respond(self, responder: Responder, event: pb.Event | None = None) -> None:
         """Respond with this node's last tid. The client then expects its invalidations without delay."""
         responder.session.idle_messages, responder.session.defers_invalidations = 0, False
-        read_point = pb.ReadPoint(last_tid=self._driver.engine.last_tid)
+        event = event or pb.Event()
+        read_point = event.read_point
+        read_point.last_tid = self._driver.engine.last_tid
         if responder.request.with_position:
             read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
         if responder.request.all_databases:
             databases = self._driver.databases
             for row in readable_rows(databases.catalog, responder.session.caller):
                 read_point.databases[row.name] = databases.engines[row.number].last_tid
-        responder(pb.Event(read_point=read_point))
+        responder(event)

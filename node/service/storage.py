@@ -631,7 +631,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         welcome.session, welcome.exclusive = session.name, self.exclusive
         welcome.database = DEFAULT_DATABASE if found.is_fallback else hello.database
         welcome.host_id = self._identity.cluster_id
-        welcome.finishes = welcome.commits = True
+        welcome.finishes = welcome.commits = welcome.witnesses = True
         welcome.set_back = rolled_back
         welcome.read_only = not has_role(roles, "writer")
         term, leader = self._driver.term, self._driver.leader

@@ -26,8 +26,8 @@ def keeps_batching_after_a_catch_up() -> AbstractContextManager[object]:
     """Respond to a read barrier, but continue to treat its client as idle."""
     original = ReadBarriers._respond
 
-    def respond(self: ReadBarriers, responder: Responder) -> None:
-        original(self, responder)
+    def respond(self: ReadBarriers, responder: Responder, event: pb.Event | None = None) -> None:
+        original(self, responder, event)
         responder.session.idle_messages = invalidations.IDLE_AFTER_MESSAGES
 
     return mock.patch.object(ReadBarriers, "_respond", respond)

@@ -86,12 +86,12 @@ def reads_the_last_tids_in_two_steps() -> AbstractContextManager[object]:
             event.read_point.databases[DEFAULT_DATABASE] = self._earlier_tid
             self._responder(event)
 
-    def respond(self: ReadBarriers, responder: Any) -> None:
+    def respond(self: ReadBarriers, responder: Any, event: Any = None) -> None:
         if responder.request.all_databases:
             later: Any = Responder(responder, self._driver.databases.default.last_tid)
             asyncio.get_running_loop().call_later(0.01, original, self, later)
         else:
-            original(self, responder)
+            original(self, responder, event)
 
     return mock.patch.object(ReadBarriers, "_respond", respond)
 

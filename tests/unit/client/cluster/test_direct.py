@@ -409,3 +409,79 @@ def test_ctrl_c_leaves_no_stale_response(
         load(made, replica, b"first")
     made.open(node.address)
     assert load(made, replica, b"second") == b"second"
+
+
+def report_term(node_id, **leader):
+    """Return a mock of a node's handler. Node 1 is the leader, and its tid lists the witnesses."""
+
+    def respond(stream, request):
+        barrier = request.read_barrier
+        point = pb.ReadPoint(last_tid=b"" if barrier.term_only else b"tid" + bytes(barrier.witnesses))
+        if barrier.term_only or barrier.witnesses:
+            point.MergeFrom(pb.ReadPoint(node_id=node_id, leader={"term": 7, "node_id": 1} | leader))
+        stream.try_write(pb.Event(read_point=point))
+
+    return respond
+
+
+@contextmanager
+def voters(count):
+    """Yield mock nodes by id, their replicas by id, and a pool with a stream to each. Lower ids seem faster."""
+    with nodes(count) as (found, table):
+        pool, by_id = DirectStreamPool(table), dict(enumerate(found, 1))
+        replicas = {number: table.replicas[node.address] for number, node in by_id.items()}
+        table.leader_id, table.voters = 1, frozenset(by_id)
+        for number, replica in replicas.items():
+            replica.node_id, replica.is_witness_capable, replica.direct_calls = number, True, {"read_barrier"}
+            replica.latency, replica.witness_seconds = 1.0, number / 1000
+            by_id[number].respond = report_term(number)
+            pool.open(replica.address)
+        yield by_id, replicas, pool
+        assert not pool._busy
+        for replica in replicas.values():
+            replica.endpoint = None
+        pool.check_streams()
+
+
+@pytest.mark.parametrize(("count", "witnesses"), [(1, []), (2, [2]), (3, [2]), (4, [2, 3]), (5, [2, 3])])
+def test_a_barrier_asks_a_majority_before_it_waits_for_any_response(count, witnesses):
+    asked = threading.Barrier(len(witnesses) + 1, timeout=10)
+    with voters(count) as (found, _, pool):
+        for node in found.values():
+            node.respond = lambda *call, respond=node.respond: (asked.wait(), respond(*call))
+        assert pool.read_point(b"") == b"tid" + bytes(witnesses)
+        assert len(pool._idle) == count
+
+
+@pytest.mark.parametrize(
+    "respond",
+    [report_term(3, term=8), report_term(3, history="other"), lambda stream, request: None],
+    ids=["later term", "other timeline", "no response"],
+)
+def test_a_barrier_fails_unless_every_witness_confirms_and_then_avoids_that_witness(respond):
+    with voters(5) as (found, _, pool):
+        found[3].respond = respond
+        assert pool.read_point(b"") == b""
+        tid = pool.read_point(b"")
+        assert len(tid) == 5
+        assert 3 not in tid
+
+
+def test_a_response_from_another_node_does_not_count():
+    with voters(5) as (found, _, pool):
+        found[3].respond = report_term(2)
+        assert pool.read_point(b"") == b""
+
+
+def test_a_late_response_of_a_witness_is_never_used_for_another_barrier():
+    with voters(3) as (found, _, pool):
+        found[1].respond = lambda stream, request: None
+        assert pool.read_point(b"") == b""
+        assert [stream.replica.node_id for stream in pool._idle] == [3]
+
+
+def test_a_barrier_names_no_witnesses_if_too_few_are_usable():
+    with voters(5) as (_, replicas, pool):
+        replicas[2].is_witness_capable, replicas[3].suspect, replicas[4].node_id = False, True, 9
+        assert pool.read_point(b"") == b"tid"
+        assert len(pool._idle) == 5
