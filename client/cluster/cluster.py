@@ -585,19 +585,20 @@ class Cluster:
         `callback` is called on the loop with the response, or with None on failure.
 
         If `yields` is true, wait until the loop has picked up the request. This hands the GIL to the loop thread
-        when the caller would otherwise hold it for a long time.
+        when the caller would otherwise hold it for a long time. Without `yields`, the caller may be on the loop.
         """
         flow = retry.read_flow(self.context, call, at_least, self.wait_timeout)
-        launched: Waiter[None] = Waiter()
+        launched: Waiter[None] | None = Waiter() if yields else None
 
         def launch() -> None:
             # Wake the waiting thread before sending the request. Otherwise the OS schedules a node on the same
             # host on that thread's CPU, and the thread has to wait for the CPU.
-            launched.set_result(None)
+            if launched is not None:
+                launched.set_result(None)
             self._replicas.launch(flow, CallbackResult(callback))
 
         self._call_soon(launch)
-        if yields:
+        if launched is not None:
             with suppress(TimeoutError):
                 launched.wait(YIELD_TIMEOUT_SECONDS)
 

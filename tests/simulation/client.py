@@ -116,7 +116,10 @@ class PrefetchResult:
 
     def set_result(self, result: tuple[pb.Event, str]) -> None:
         self.done = True
-        records = records_by_oid(result[0].records)
+        self.store(result[0].records)
+
+    def store(self, found: pb.Records) -> None:
+        records = records_by_oid(found)
         for oid, (data, serial, next_serial) in records.items():
             records[oid] = unwrap(data), serial, next_serial
         store_in_cache(self._client.cache, records, self._as_of)
@@ -307,6 +310,7 @@ class SimClient:
         cached = self.cache.load_before(oid, before)
         if cached is not None:
             return cached.data, cached.serial
+        request = pb.LoadBefore(oid=oid, before=before, at_least=snapshot)
         if self._prefetch_rng is not None:
             self._known[oid] = None
             if len(self._known) > 3 and self._prefetch_rng.random() < 0.3:
@@ -316,7 +320,7 @@ class SimClient:
                 more.in_columns = True
                 along = retry.read_flow(self.context, Call("load_many", more), snapshot, READ_TIMEOUT_SECONDS)
                 self.replicas.launch(along, PrefetchResult(self, snapshot))
-        request = pb.LoadBefore(oid=oid, before=before, at_least=snapshot)
+                request.siblings.extend(more.oids)
         flow = retry.load_flow(self.context, request, READ_TIMEOUT_SECONDS, self.cache.unchanged_since)
         try:
             event, _ = await self.run_flow(flow, reading=True)
@@ -335,6 +339,7 @@ class SimClient:
             return None
         data = unwrap(record.data)
         self.cache.store(oid, data, record.serial, record.next_serial or None, snapshot)
+        PrefetchResult(self, snapshot).store(record.siblings)
         return data, record.serial
 
     async def new_oid(self) -> bytes:
