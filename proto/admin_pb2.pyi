@@ -225,7 +225,7 @@ class DatabasesReply(_message.Message):
     def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ...) -> None: ...
 
 class DatabaseStatus(_message.Message):
-    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "quota", "offloaded_bytes")
+    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "quota", "offloaded_bytes", "contended")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -239,6 +239,7 @@ class DatabaseStatus(_message.Message):
     FOLLOWED_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CONTENDED_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     number: int
@@ -252,7 +253,8 @@ class DatabaseStatus(_message.Message):
     followed: Followed
     quota: int
     offloaded_bytes: int
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ...) -> None: ...
+    contended: _containers.RepeatedCompositeFieldContainer[Contended]
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ...) -> None: ...
 
 class ChangeDatabasesRequest(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "dry_run")
