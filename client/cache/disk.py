@@ -128,10 +128,10 @@ class CacheFile:
         cluster_id, _, timeline = metadata.cluster_id.partition("/")
         return CacheOrigin(cluster_id, metadata.known, timeline)
 
-    def save(self, cache: RecordCache, cluster_id: str, timeline: str = "", *, final: bool = False) -> None:
-        """Write the changes in `cache` since the last load or save. Errors are logged, not raised.
+    def save(self, cache: RecordCache, cluster_id: str, timeline: str = "", *, final: bool = False) -> bool:
+        """Write the changes in `cache` since the last load or save. On an error, log it and return False.
 
-        Pass `final=True` if the cache will not change again. The usage order of the records is then saved too.
+        Pass `final=True` for the last save. The usage order of the records is then saved too.
         """
         known, dirty = cache.take_dirty()
         origin = f"{cluster_id}/{timeline}" if timeline else cluster_id
@@ -144,6 +144,8 @@ class CacheFile:
                 self._write(metadata, cache, None)
         except (sqlite3.Error, OSError) as error:
             log.warning("failed to save the cache file %s: %s", self._path, error)
+            return False
+        return True
 
     def _connect(self) -> sqlite3.Connection:
         self._path.absolute().parent.mkdir(parents=True, exist_ok=True)  # a cleaner may have removed the directory

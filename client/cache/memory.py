@@ -407,6 +407,10 @@ class RecordCache:
             if len(self._dirty) > self._count + self._max_tracked_changes:
                 self._dirty = None  # a full save is now cheaper than an incremental save
 
+    def is_dirty(self) -> bool:
+        """Return whether any current revision may have changed since the last call of `take_dirty`."""
+        return self._dirty is None or bool(self._dirty)
+
     def take_dirty(self) -> tuple[bytes, set[bytes] | None]:
         """Return `invalidated_through` and the oids whose current revision may have changed since the last call.
 

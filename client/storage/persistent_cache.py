@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -22,8 +24,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-#: Interval at which the cache is saved to its file.
-SAVE_INTERVAL_SECONDS = 120.0
+#: Interval at which changes of the cache are saved. It is short, because a process that SIGTERM ends, such as
+#: Zope, runs no code at exit.
+SAVE_INTERVAL_SECONDS = 5.0
+#: The interval grows to MAX_SAVE_INTERVAL_SECONDS so that saving takes at most MAX_SAVE_CPU_SHARE of a core.
+MAX_SAVE_INTERVAL_SECONDS, MAX_SAVE_CPU_SHARE = 120.0, 0.02
 
 
 class CachedCluster(NamedTuple):
@@ -120,7 +125,7 @@ def _has_transaction(cluster: Cluster, tid: bytes) -> bool:
 
 
 class CacheSaver:
-    """Saves a cache to its file periodically, and once more on close."""
+    """Saves a cache to its file while it changes, and once more on close or at exit."""
 
     def __init__(self, file: CacheFile, cache: RecordCache, cluster: Cluster) -> None:
         self._file = file
@@ -129,18 +134,25 @@ class CacheSaver:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftstorage-cache", daemon=True)
         self._thread.start()
+        self._pid = os.getpid()
+        atexit.register(self.close)
 
     def close(self) -> None:
-        """Save the cache and close the file. Call this after the last change to the cache. Idempotent."""
-        if not self._closed.is_set():
+        """Save the cache and close the file. Does nothing the second time, or in a forked child."""
+        if not self._closed.is_set() and self._pid == os.getpid():
             self._closed.set()
+            atexit.unregister(self.close)
             self._thread.join()
             self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history, final=True)
             self._file.close()
 
     def _run(self) -> None:
-        written = self._cache.invalidated_through
-        while not self._closed.wait(SAVE_INTERVAL_SECONDS):
-            if self._cache.invalidated_through != written:
+        written, interval = self._cache.invalidated_through, SAVE_INTERVAL_SECONDS
+        is_saved = True
+        while not self._closed.wait(min(interval, MAX_SAVE_INTERVAL_SECONDS)):
+            started = time.thread_time()
+            if not is_saved or self._cache.is_dirty() or self._cache.invalidated_through != written:
                 written = self._cache.invalidated_through
-                self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history)
+                is_saved = self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history)
+            pause = (time.thread_time() - started) / MAX_SAVE_CPU_SHARE if is_saved else MAX_SAVE_INTERVAL_SECONDS
+            interval = max(SAVE_INTERVAL_SECONDS, pause)

@@ -1,0 +1,54 @@
+"""The cache file is saved for a process that only reads, and that never closes its storage."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
+from raftstorage.client.cache import RecordCache
+from raftstorage.client.cache.disk import CacheFile
+
+READER = """
+import os, signal, sys
+from raftstorage.client import ClientStorage
+from raftstorage.client.cache.disk import CacheFile
+from raftstorage.client.storage import persistent_cache
+
+addresses, path, ending = sys.argv[1:]
+
+def save_and_terminate(file, cache, *arguments, save=CacheFile.save):
+    is_complete = cache.statistics().entries == 21
+    is_saved = save(file, cache, *arguments)
+    if is_complete:
+        os.kill(os.getpid(), signal.SIGTERM)
+    return is_saved
+
+persistent_cache.SAVE_INTERVAL_SECONDS = 0.01 if ending == "SIGTERM" else 1000
+if ending == "SIGTERM":
+    CacheFile.save = save_and_terminate
+storage = ClientStorage(addresses, cache_path=path)
+for line in sys.stdin:
+    storage.load(bytes.fromhex(line))
+if ending == "SIGTERM":
+    signal.pause()
+"""
+
+
+@pytest.mark.parametrize(("ending", "status"), [("SIGTERM", -signal.SIGTERM), ("exit", 0)])
+def test_cache_of_a_reader_is_saved_without_close(cluster, tmp_path, ending, status):
+    pages = [PersistentMapping() for _ in range(20)]
+    with closing(ZODB.DB(ClientStorage(cluster.addresses))) as db, db.transaction() as connection:
+        connection.root()["pages"] = pages
+    oids = {bytes(8), *(page._p_oid for page in pages)}
+    command = [sys.executable, "-c", READER, cluster.addresses, tmp_path / "cache", ending]
+    done = subprocess.run(command, input="\n".join(map(bytes.hex, oids)), text=True, timeout=60)
+    assert done.returncode == status
+    with closing(CacheFile.open(tmp_path / "cache")) as file:
+        assert file.load(cache := RecordCache()).tid == cluster.last
+    assert set(cache) == oids
