@@ -112,6 +112,13 @@
       </description>
     </key>
 
+    <key name="warm-start" datatype=".parse_boolean" required="no">
+      <description>
+        Whether to fetch the objects that the database's other clients use most, in the background after opening.
+        The default is on.
+      </description>
+    </key>
+
     <key name="zone" datatype="string" required="no">
       <description>
         The zone in which this process runs, matching the nodes' --zone option. The client reads from nodes in that

@@ -62,7 +62,7 @@ def open_client(
     from raftstorage.client import ClientDisconnected, ClientStorage
     from raftstorage.client.cluster.connect import open_or_connect
 
-    options |= {"wait_timeout": wait_timeout, "read_only": inspect_only}
+    options |= {"wait_timeout": wait_timeout, "read_only": inspect_only, "warm_start": False}
     open_now = partial(ClientStorage, consistency="linearizable", **options)
     storage: ClientStorage = open_or_connect(addresses, open_now)
     try:

@@ -55,6 +55,7 @@ OPTIONS: dict[str, Callable[[str], Any]] = {
     "cache_size": parse_size,
     "cache_path": str,
     "read_ahead": parse_count,
+    "warm_start": parse_boolean,
     "zone": str,
     "blob_dir": str,
     "blob_cache_size": parse_size,

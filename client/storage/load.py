@@ -17,6 +17,7 @@ from .errors import PackedAway, to_zodb_error, zodb_errors
 from .guards import check_load_snapshot, veto_zodb_commit
 from .readahead import ReadAhead
 from .snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
+from .warm_start import WarmStart
 
 MAX_TID = b"\x7f" + b"\xff" * 7
 
@@ -37,12 +38,21 @@ class Loader:
         max_read_ahead: int,
         latest_tid: Callable[[], bytes],
         last_pack: Callable[[], bytes],
+        *,
+        warm_start: bool,
     ) -> None:
         self.cluster = cluster
         self.cache = cache
         self.read_ahead = ReadAhead(cluster, cache, max_read_ahead)
+        starts_warm = warm_start and self.read_ahead.max_objects and not cluster.is_embedded
+        self.warm_start = WarmStart(cluster, cache, self.read_ahead) if starts_warm else None
         self._latest_tid = latest_tid
         self._last_pack = last_pack
+
+    def close(self) -> None:
+        """Report the latest loads for the warm start of other clients. Call this before closing the cluster."""
+        if self.warm_start is not None:
+            self.warm_start.close()
 
     def load_before(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:
         """Load an object's latest revision before `tid`."""
@@ -57,22 +67,27 @@ class Loader:
             self.cache.misses += 1
             data, serial, next_serial = found
             return data, serial, None if clamped else next_serial
+        if (warm_start := self.warm_start) is not None and warm_start.is_recording:
+            warm_start.record_load(oid)
         ahead = self.read_ahead if node is None else None
         cached = self.cache.load_before(oid, before)
         if cached is None and ahead is not None:
             found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
-            if found is None and (ahead.max_objects or ahead.expected) and ahead.on_cache_miss(oid, before):
+            if found is None and oid in ahead.expected:
+                ahead.wait_if_in_flight(oid)
                 found = ahead.load_buffered(oid, before)
-                cached = self.cache.load_before(oid, before) if found is None else None
+                if found is None and self.cache.has(oid, before):
+                    cached = self.cache.load_before(oid, before)
             if found is not None:
                 return (found[0], found[1], None) if clamped else found
         if cached is not None:
             if ahead is not None and oid in ahead.expected:
-                ahead.on_expected_hit(oid, cached.data)
+                ahead.on_expected_hit(oid, cached.data, before)
             # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
             return cached[:] if not clamped else (cached.data, cached.serial, None)
+        siblings = ahead.choose_siblings(oid, before) if ahead is not None and ahead.max_objects else None
         try:
-            record, as_of = self._load_from_cluster(oid, before)
+            record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids)
         except RequestRefused:
             self._raise_if_deleted(oid)
             veto_zodb_commit(None)
@@ -93,13 +108,13 @@ class Loader:
         data = record.data
         self.cache.store(oid, data, record.serial, next_serial, as_of)
         if ahead is not None and ahead.max_objects:
-            ahead.on_load(data)
+            ahead.on_fetched(oid, record, as_of, siblings)
         if clamped:
             next_serial = None  # the next revision is after lastTransaction()
         return data, record.serial, next_serial
 
-    def _load_from_cluster(self, oid: bytes, before: bytes) -> tuple[pb.Record, bytes]:
-        """Fetch the latest revision before `before`.
+    def _load_from_cluster(self, oid: bytes, before: bytes, siblings: Sequence[bytes]) -> tuple[pb.Record, bytes]:
+        """Fetch the latest revision before `before`, and if possible those of `siblings`.
 
         Return the record, and the tid as of which it is known to be valid.
 
@@ -108,7 +123,7 @@ class Loader:
         last = self.cluster.invalidations.last
         as_of = last if before == Z64 else _preceding(before)
         try:
-            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since), as_of
+            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since, siblings), as_of
         except RequestRefused as refused:
             if refused.reason == pb.PACKED:
                 raise

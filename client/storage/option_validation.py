@@ -95,6 +95,7 @@ _RULES: dict[str, _Rule] = {
     "cache_size": _Rule("a number of bytes, 0 or more", _in_range(Real, 0), _is_number),
     "cache_path": _PATH,
     "read_ahead": _Rule("a number of objects, 0 or more", _in_range(int, 0), _instance_of(bool)),
+    "warm_start": _FLAG,
     "zone": _Rule("a string", _instance_of(str), _is_anything).or_none(),
     "blob_dir": _PATH,
     "shared_blob_dir": _FLAG,

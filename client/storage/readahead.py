@@ -1,16 +1,15 @@
 """Automatic read-ahead: fetches objects in batches before the application loads them.
 
-An application that iterates over a list or a BTree, or renders a page, usually loads a record's references in
-order. So when it loads the next reference of a recently read record, a scan (`_Scan`) starts and requests the
-references after that one too. A scan descends into a fetched record if the application has followed references
-from records of the same class. The replica follows such references itself, because a BTree bucket is referenced
-only by the previous bucket. A scan continues with growing batches for as long as its objects are used. If they are
-not used, later scans start with smaller batches, and eventually do not start at all.
+An application that loads one of a record's references often loads the others too. So a cache miss starts a scan
+(`_Scan`) of the missed object's *siblings*, whose first batch travels with the load itself. If the application
+uses that batch, the scan continues in the background with growing batches. Once the application follows a
+reference from a record that the scan has fetched, the scan descends into all records of that class. The replica
+follows such references itself, because a BTree bucket may be referenced only by the previous bucket.
+
+Every batch is paid from the `Credit` of the referring record's class, which grows when fetched records are used.
 
 In a long scan of a node on the same host, most records go into a scan buffer instead of the cache, because caching
 a record costs as much as fetching it again. Records that are scanned a second time are cached.
-
-References are found by matching byte patterns. A false match only causes a useless request.
 """
 
 from __future__ import annotations
@@ -18,43 +17,34 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
-from itertools import filterfalse, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple
 
 from raftstorage.client.cache.memory import OVERHEAD_BYTES, CacheStatistics
+from raftstorage.proto import MAX_SIBLINGS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import OID_PATTERN
 from raftstorage.proto.tids import previous_tid
 
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
+from .referrers import Credit, Referrer, ReferrerTable, class_prefix
 
 #: Maximum number of objects in a batch. Nodes do not accept more.
 MAX_BATCH_OBJECTS = 1000
-#: The size of a scan's first batch starts at the default and adapts, up to the maximum, to how much of the earlier
-#: batches was used.
-_MAX_INITIAL_WINDOW, _DEFAULT_INITIAL_WINDOW = 64, 8
+#: A scan does not start with less credit, because a batch also has a fixed cost.
+_MIN_START_CREDIT = 16
 #: A scan requests its next batch once the application has used this many objects of the latest batch, or half of
 #: that batch. Requesting early hides the round trip.
 _ADVANCE_AFTER_USED = 16
-#: While the initial window is zero, one in every _PROBE_INTERVAL scans still starts, with _PROBE_WINDOW objects.
-_PROBE_INTERVAL, _PROBE_WINDOW = 32, 4
-#: Number of recently read records with references that are tracked for each thread.
-_MAX_CURSORS = 6
-#: How many bytes ahead a cursor searches for the next references, and how many references a load may skip.
-_LOOKAHEAD_BYTES, _MAX_SKIPPED_REFERENCES = 4096, 8
-#: A span that is too short to contain _MAX_SKIPPED_REFERENCES references.
-_FAST_SEARCH_BYTES = 80
-#: After an out-of-order load, a cursor searches its whole record if that has at most _MAX_SEEK_BYTES. It does so
-#: for the first _SEEK_INTERVAL misses and then once per _SEEK_INTERVAL misses, because the search is slow and
-#: random access tends to stay random.
-_MAX_SEEK_BYTES, _SEEK_INTERVAL = 64 << 10, 16
-#: Larger records get no cursor, because every thread would keep several of them in memory.
-_MAX_CURSOR_BYTES = 1 << 20
-#: A batch's unused objects stay in `expected` until _MAX_TRACKED_BATCHES later batches have been sent. Its usage
-#: is evaluated after _EVALUATE_AFTER_BATCHES batches.
-_MAX_TRACKED_BATCHES, _EVALUATE_AFTER_BATCHES = 64, 8
+#: Larger records are not searched for references, because that would delay their load.
+_MAX_REFERRER_BYTES = 1 << 20
+#: The use of fetched objects is tracked for the latest _MAX_TRACKED_BATCHES, up to _MAX_EXPECTED_OBJECTS unused
+#: objects. Only the latest _MAX_ACTIVE_BATCHES can continue their scans.
+_MAX_TRACKED_BATCHES, _MAX_EXPECTED_OBJECTS, _MAX_ACTIVE_BATCHES = 512, 1 << 15, 64
+#: A scan ends when it has seen this many objects, to free its memory. The next miss starts another scan.
+_MAX_SCAN_OBJECTS = 100_000
 #: A batch is limited to _MAX_BATCH_BYTES, and to the cache size divided by _CACHE_SHARE_DIVISOR.
 _MAX_BATCH_BYTES, _CACHE_SHARE_DIVISOR = 512 << 10, 50
 #: How long a load waits for a batch in flight before it requests its object separately.
@@ -72,69 +62,12 @@ _LONG_SCAN_OBJECTS, _CACHED_PER_BATCH, _MAX_SCAN_BUFFERS = 2000, 64, 8
 RevisionData = tuple[bytes, bytes, bytes]
 
 
-def _class_of(data: bytes) -> bytes:
-    """Return the prefix of a record that names its class."""
-    return data[: max(0, data.find(b"\n", data.find(b"\n", 0, 256) + 1, 256))]
-
-
-class _Cursor:
-    """A position among the references of a record that the application has read.
-
-    `offset` is just after the reference that was loaded last. `followed` says whether any reference has been
-    loaded. `misses` counts the loads since the last match that were not among the next references.
-    """
-
-    __slots__ = ("_next", "data", "followed", "misses", "offset")
-
-    def __init__(self, data: bytes) -> None:
-        self.data = data
-        self.offset = 0
-        self.followed = False
-        self.misses = 0
-        self._next: dict[bytes, int] | None = None
-
-    def follow(self, oid: bytes) -> bool:
-        """Advance past the reference to `oid` if it is among the next references. Return whether it was."""
-        if self._next is None:
-            close = self.data.find(b"\x08" + oid, self.offset, self.offset + _FAST_SEARCH_BYTES)
-            if close >= 0:  # the common case, which avoids the regular expression
-                self.offset, self.misses = close + 9, 0
-                return True
-            first = OID_PATTERN.search(self.data, self.offset, self.offset + _LOOKAHEAD_BYTES)
-            if first is not None and first[1] == oid:
-                self.offset, self.misses = first.end(), 0
-                return True
-            self._next = {}
-            for match in islice(
-                OID_PATTERN.finditer(self.data, self.offset, self.offset + _LOOKAHEAD_BYTES),
-                _MAX_SKIPPED_REFERENCES + 1,
-            ):
-                self._next.setdefault(match[1], match.end())
-        at = self._next.get(oid)
-        if at is None:
-            return False
-        self.offset, self.misses, self._next = at, 0, None
-        return True
-
-    def seek(self, oid: bytes) -> None:
-        """Move the cursor past the reference to `oid`, wherever in the record that reference is.
-
-        The references after it may be loaded next.
-        """
-        self.misses += 1
-        if len(self.data) > _MAX_SEEK_BYTES or (self.misses > _SEEK_INTERVAL and self.misses % _SEEK_INTERVAL):
-            return
-        at = self.data.find(oid)
-        if at >= 0:
-            self.offset, self._next = at + len(oid), None
-
-
-def _unseen_references(data: bytes, at: int, seen: set[bytes]) -> Iterator[bytes]:
-    """Lazily yield the oids that a record refers to after offset `at`.
+def _unseen_references(data: bytes, seen: set[bytes]) -> Iterator[bytes]:
+    """Lazily yield the oids that a record refers to.
 
     Each oid is skipped if it is in `seen` when the iterator reaches it.
     """
-    return filterfalse(seen.__contains__, map(itemgetter(1), OID_PATTERN.finditer(data, at)))
+    return filterfalse(seen.__contains__, map(itemgetter(1), OID_PATTERN.finditer(data)))
 
 
 class _ScanBuffer(NamedTuple):
@@ -156,7 +89,7 @@ class _Batch:
     references. `arriving` is true while the event loop stores the records, until it sets `arrived`.
     """
 
-    __slots__ = ("arrived", "arriving", "count", "leaves", "requested", "scan", "unused")
+    __slots__ = ("arrived", "arriving", "count", "credit", "leaves", "requested", "scan", "unused")
 
     def __init__(self, oids: Iterable[bytes], scan: _Scan | None) -> None:
         self.requested = list(oids)
@@ -164,6 +97,7 @@ class _Batch:
         self.count = len(self.unused)
         self.leaves: Container[bytes] = ()
         self.scan = scan
+        self.credit = None if scan is None else scan.credit
         self.arriving = False
         self.arrived = threading.Event()
 
@@ -171,6 +105,11 @@ class _Batch:
         """Return whether enough of this batch has been used for its scan to continue."""
         used = self.count - len(self.unused)
         return used >= _ADVANCE_AFTER_USED or 2 * used >= self.count
+
+    def retire(self) -> None:
+        """Release everything that is only needed to continue the scan."""
+        self.scan, self.requested, self.leaves = None, [], ()
+        self.unused = set(self.unused)  # a set does not shrink when items are removed
 
     def not_reached(self, received: Container[bytes]) -> set[bytes]:
         """Return the requested oids after the last one received.
@@ -185,33 +124,44 @@ class _Scan:
 
     Attributes:
         agenda: Iterators over the references to visit next, and requested oids to descend into once they arrive.
-        classes: The classes that the scan has descended into.
+        classes: The classes that the scan descends into.
         retry_oids: Requested oids that the latest batch did not reach.
         seen: Oids that need not be examined again, including all received objects without references.
         buffered: The records of the latest batch that went into a scan buffer.
     """
 
-    __slots__ = ("agenda", "before", "buffered", "classes", "fetched", "latest", "retry_oids", "seen", "window")
+    __slots__ = (
+        "agenda",
+        "before",
+        "buffered",
+        "classes",
+        "credit",
+        "fetched",
+        "latest",
+        "retry_oids",
+        "seen",
+        "window",
+    )
 
-    def __init__(self, before: bytes, window: int, cursor: _Cursor) -> None:
+    def __init__(self, before: bytes, window: int, referrer: Referrer, position: int, credit: Credit) -> None:
         self.before = before
+        self.credit = credit
         self.fetched = 0
         self.buffered: Mapping[bytes, RevisionData] = {}
         self.window = window
         self.seen: set[bytes] = set()
-        self.agenda: deque[Iterator[bytes] | bytes] = deque(
-            [_unseen_references(cursor.data, cursor.offset, self.seen)]
-        )
-        self.classes = {_class_of(cursor.data)}
+        references = islice(referrer.references, position + 1, None)
+        self.agenda: deque[Iterator[bytes] | bytes] = deque([filterfalse(self.seen.__contains__, references)])
+        self.classes = {referrer.prefix}
         self.retry_oids: set[bytes] = set()
         self.latest: _Batch | None = None
 
 
-class _ThreadState(threading.local):
-    """One thread's cursors into recently read records, most recent first."""
+class Siblings(NamedTuple):
+    """The first batch of a scan, which the caller requests together with the missed object."""
 
-    def __init__(self) -> None:
-        self.cursors: deque[_Cursor] = deque(maxlen=_MAX_CURSORS)
+    oids: list[bytes]
+    scan: _Scan
 
 
 class ReadAhead:
@@ -223,7 +173,8 @@ class ReadAhead:
     def __init__(self, cluster: Cluster, cache: RecordCache, limit: int = MAX_BATCH_OBJECTS) -> None:
         self._cluster = cluster
         self._cache = cache
-        self.max_objects = min(limit, MAX_BATCH_OBJECTS)
+        self.max_objects = min(limit, MAX_BATCH_OBJECTS) if cache.max_bytes else 0
+        self._max_batch_bytes = min(_MAX_BATCH_BYTES, cache.max_bytes / _CACHE_SHARE_DIVISOR)
         #: The objects that are in flight or fetched, and that the application has not loaded yet.
         self.expected: dict[bytes, _Batch] = {}
         #: The scan buffers, most recent first.
@@ -233,52 +184,74 @@ class ReadAhead:
         #: `_lock`, because a thread that holds it may be waiting for the loop.
         self._completed: deque[tuple[_Batch, dict[bytes, bytes], dict[bytes, RevisionData]]] = deque()
         self._lock = threading.Lock()
-        self._thread = _ThreadState()
-        self._followed_classes: set[bytes] = set()  # classes whose references the application has followed
-        self._initial_window = min(_DEFAULT_INITIAL_WINDOW, limit)
-        self._skipped_scans = 0
+        self._referrers = ReferrerTable()
+        self._initial_window = min(MAX_SIBLINGS, self.max_objects)  # of the latest miss, for the statistics
         self._record_bytes = 500.0  # moving average of the fetched records' size
         self._fetched = self._used = 0
+        self._warmed = 0  # separate from `_fetched`, because the event loop counts without the lock
 
     def stats(self) -> CacheStatistics:
         """Return the cache's statistics together with the read-ahead statistics."""
         with self._lock:
             self._process_completed()
         return self._cache.statistics()._replace(
-            brought=self._fetched, brought_used=self._used, read_ahead=self._initial_window
+            brought=self._fetched + self._warmed, brought_used=self._used, read_ahead=self._initial_window
         )
 
     # ---- notifications from the storage ----------------------------------------------------------------
 
-    def on_cache_miss(self, oid: bytes, before: bytes) -> bool:
-        """Handle a cache miss, which may start a scan.
-
-        Returns True if the object was in flight and may be cached now.
-        """
+    def wait_if_in_flight(self, oid: bytes) -> None:
+        """Wait for the batch that has requested an object, if there is one."""
         batch = self.expected.get(oid)
-        if batch is not None and not batch.arrived.is_set():
-            if not batch.arrived.wait(_BATCH_WAIT_SECONDS):
-                with self._lock:
-                    # Stop expecting the batch, so that loads of its other objects do not wait too.
-                    self._forget(batch)
-            return True
-        if self.max_objects and (self._completed or self._thread.cursors):
+        if batch is not None and not batch.arrived.wait(_BATCH_WAIT_SECONDS):
             with self._lock:
-                if self._completed:
-                    self._process_completed()
-                cursor = self._follow(oid)
-                if cursor is not None and (window := self._next_initial_window()):
-                    scan = _Scan(before, window, cursor)
-                    self._advance(scan)
-                    scan.agenda.appendleft(oid)
-        return False
+                # Stop expecting the batch, so that loads of its other objects do not wait too.
+                self._forget(batch)
 
-    def on_load(self, data: bytes) -> None:
-        """Track a record that the application has loaded. Call this only if read-ahead is enabled."""
-        if len(data) <= _MAX_CURSOR_BYTES and OID_PATTERN.search(data) is not None:
-            self._thread.cursors.appendleft(_Cursor(data))
+    def choose_siblings(self, oid: bytes, before: bytes) -> Siblings | None:
+        """Handle a cache miss, and return the objects to fetch with the missed object, if any."""
+        with self._lock:
+            if self._completed:
+                self._process_completed()
+            if (referrer := self._referrers.find(oid)) is None:
+                return None
+            if referrer.scan_classes is not None and len(referrer.scan_classes) < _MAX_SCAN_CLASSES:
+                referrer.scan_classes.add(referrer.prefix)
+            position, is_in_order = referrer.locate_miss(oid)
+            credit = self._referrers.credit_of(referrer)
+            credit.record_miss(is_in_order=is_in_order)
+            window = self._limit_batch(MAX_SIBLINGS, credit) if credit.balance >= _MIN_START_CREDIT else 0
+            self._initial_window = window
+        if not window:
+            return None
+        following = referrer.references[position + 1 : position + 1 + window]
+        preceding = referrer.references[max(0, position - window) : position]
+        missing = (
+            each
+            for each in chain(following, reversed(preceding))
+            if self._cache.peek(each, before) is None and not self._is_in_flight(each)
+        )
+        oids = list(islice(missing, window))
+        return Siblings(oids, _Scan(before, window, referrer, position, credit)) if oids else None
 
-    def on_expected_hit(self, oid: bytes, data: bytes) -> None:
+    def on_fetched(self, oid: bytes, record: pb.Record, as_of: bytes, siblings: Siblings | None) -> None:
+        """Handle the response to a cache miss, which is valid as of tid `as_of`."""
+        data, scan = record.data, None
+        if self._record_bytes > self._max_batch_bytes:  # no batch is sent, so no batch can correct the average
+            self._update_record_bytes(min(len(data), self._record_bytes))
+        if siblings is not None:
+            oids, scan = siblings
+            received = store_in_cache(self._cache, records_by_oid(record.siblings), as_of)
+            with self._lock:
+                if record.HasField("siblings"):
+                    scan.latest = batch = self._track(_Batch(oids, scan))
+                    batch.arrived.set()
+                    self._process_batch(batch, received, {})
+                elif self._cluster.is_applied(as_of):  # the node is older or lagging, or the record is large
+                    scan.latest = self._send(pb.LoadMany(oids=oids, before=scan.before), scan)
+        self._add_referrer(oid, data, scan)
+
+    def on_expected_hit(self, oid: bytes, data: bytes, before: bytes) -> None:
         """Record a cache hit on a prefetched object.
 
         Once enough of the object's batch has been used, the scan that requested the batch prefetches more.
@@ -295,14 +268,14 @@ class ReadAhead:
                 return
             batch.unused.discard(oid)
             self._used += 1
-            self._follow(oid)
+            if batch.credit is not None:
+                batch.credit.record_use()
             scan = batch.scan
             if scan is not None and batch is scan.latest and batch.is_used():
-                scan.window = min(2 * scan.window, self.max_objects)
-                # Yield the GIL, or the loop would not send the request until the current batch is used up.
-                self._advance(scan, yields=True)
+                scan.window, scan.before = min(2 * scan.window, self.max_objects), before
+                self._advance(scan)
         if self.max_objects and oid not in batch.leaves:
-            self.on_load(data)
+            self._add_referrer(oid, data, scan)
 
     def load_buffered(self, oid: bytes, before: bytes) -> tuple[bytes, bytes, bytes | None] | None:
         """Look up a revision in the scan buffers.
@@ -317,52 +290,43 @@ class ReadAhead:
                 if oid in unused:
                     unused.discard(oid)
                     self._used += 1
-                self.on_load(data)
+                self._add_referrer(oid, data, None)
                 return data, serial, later
         return None
 
     # ---- scans -----------------------------------------------------------------------------------------
 
-    def _follow(self, oid: bytes) -> _Cursor | None:
-        """Advance and return this thread's cursor whose next references include `oid`.
+    def _add_referrer(self, oid: bytes, data: bytes, scan: _Scan | None) -> None:
+        """Remember the references of a record that the application has loaded, and that `scan` has fetched."""
+        if len(data) <= _MAX_REFERRER_BYTES and (references := OID_PATTERN.findall(data)):
+            referrer = Referrer(oid, class_prefix(data), references, None if scan is None else scan.classes)
+            with self._lock:
+                self._referrers.add(referrer)
 
-        Returns None if there is none.
-        """
-        cursors = self._thread.cursors
-        for cursor in cursors:
-            if cursor.follow(oid):
-                if not cursor.followed:
-                    cursor.followed = True
-                    self._followed_classes.add(_class_of(cursor.data))
-                if cursor is not cursors[0]:
-                    cursors.remove(cursor)
-                    cursors.appendleft(cursor)
-                return cursor
-        if cursors:
-            cursors[0].seek(oid)
-        return None
+    def _is_in_flight(self, oid: bytes) -> bool:
+        return (batch := self.expected.get(oid)) is not None and not batch.arrived.is_set()
 
-    def _next_initial_window(self) -> int:
-        """Return the size of the next scan's first batch, or 0 to skip the scan."""
-        if self._initial_window:
-            return self._initial_window
-        self._skipped_scans += 1
-        return 0 if self._skipped_scans % _PROBE_INTERVAL else min(_PROBE_WINDOW, self.max_objects)
+    def _limit_batch(self, window: int, credit: Credit) -> int:
+        """Return the number of objects that the next batch may have."""
+        return int(min(window, self.max_objects, credit.balance, self._max_batch_bytes / self._record_bytes))
 
-    def _advance(self, scan: _Scan, *, yields: bool = False) -> None:
+    def _advance(self, scan: _Scan) -> None:
+        """Request the next batch of a scan in the background."""
         # Do not read ahead if no reachable replica has applied the scan's snapshot. This can happen without a
         # quorum; see `retry.load_flow`.
-        if not self._cluster.is_applied(previous_tid(scan.before)):
+        if not scan.agenda or not self._cluster.is_applied(previous_tid(scan.before)):
             return
-        limit = int(min(_MAX_BATCH_BYTES, self._cache.max_bytes / _CACHE_SHARE_DIVISOR) / self._record_bytes)
-        limit = min(scan.window, limit)
+        if len(scan.seen) > _MAX_SCAN_OBJECTS:
+            scan.agenda.clear()
+        limit = self._limit_batch(scan.window, scan.credit)
         oids = self._next_oids(scan, limit)
         if oids:
             # Use larger batches if the node is on the same host, because serving each batch briefly takes the CPU
             # away from the application.
             follow = 2 * limit if scan.window == MAX_BATCH_OBJECTS and self._is_long(scan) else limit
             call = pb.LoadMany(oids=oids, before=scan.before, follow=follow, into=scan.classes)
-            scan.latest = self._send(call, scan, yields=yields)
+            # Yield the GIL, or the loop would not send the request until the current batch is used up.
+            scan.latest = self._send(call, scan, yields=True)
 
     def _is_long(self, scan: _Scan | None) -> bool:
         return scan is not None and scan.fetched >= _LONG_SCAN_OBJECTS and self._cluster.is_embedded
@@ -387,27 +351,24 @@ class ReadAhead:
             found = scan.buffered.get(oid)
             data = self._cache.peek(oid, scan.before) if found is None else found[0]
             if data is not None:
-                if OID_PATTERN.search(data) and (its_class := _class_of(data)) in self._followed_classes:
-                    agenda.appendleft(_unseen_references(data, 0, seen))
-                    if len(scan.classes) < _MAX_SCAN_CLASSES:
-                        scan.classes.add(its_class)
+                if class_prefix(data) in scan.classes:
+                    agenda.appendleft(_unseen_references(data, seen))
+                    self._end_other_scan(oid, scan)
             elif item is not oid or oid in scan.retry_oids:
                 later.append(oid)
-                if oid not in self.expected:
+                if not self._is_in_flight(oid):
                     requested.append(oid)
         agenda.extendleft(reversed(later))
         return requested
 
-    def _adapt_initial_window(self, batch: _Batch) -> None:
-        """Grow or shrink the initial window of future scans, depending on how much of `batch` was used."""
-        if batch.scan is None:
-            return
-        if 4 * len(batch.unused) > 3 * batch.count or not batch.count:
-            self._initial_window //= 2
-        elif 2 * len(batch.unused) <= batch.count:
-            self._initial_window = min(
-                _MAX_INITIAL_WINDOW, self.max_objects, max(_PROBE_WINDOW, 2 * self._initial_window)
-            )
+    def _end_other_scan(self, oid: bytes, scan: _Scan) -> None:
+        """End the scan that fetched `oid`, because `scan` has reached the same objects by another path.
+
+        For example, the buckets of a BTree are referenced both by their parent and by each other.
+        """
+        batch = self.expected.get(oid)
+        if batch is not None and batch.scan is not None and batch.scan is not scan:
+            batch.scan.agenda.clear()
 
     # ---- batches ---------------------------------------------------------------------------------------
 
@@ -424,14 +385,28 @@ class ReadAhead:
             self._process_completed()
             self._send(pb.LoadMany(oids=oids, before=before), None)
 
+    def store_warm_records(self, records: Mapping[bytes, RevisionData], as_of: bytes) -> None:
+        """Cache records of the warm start, and track their use. Runs on the loop."""
+        batch = _Batch(store_in_cache(self._cache, records, as_of), None)
+        batch.arrived.set()
+        self._warmed += batch.count
+        self.expected.update(dict.fromkeys(batch.requested, batch))
+
+    def _track(self, batch: _Batch) -> _Batch:
+        """Start tracking a batch, and stop tracking the oldest batches."""
+        batches = self._batches
+        batches.append(batch)
+        if len(batches) > _MAX_ACTIVE_BATCHES:
+            batches[-_MAX_ACTIVE_BATCHES - 1].retire()
+        while len(batches) > (
+            _MAX_ACTIVE_BATCHES if len(self.expected) > _MAX_EXPECTED_OBJECTS else _MAX_TRACKED_BATCHES
+        ):
+            self._forget(batches.popleft())
+        return batch
+
     def _send(self, many: pb.LoadMany, scan: _Scan | None, *, yields: bool = False) -> _Batch:
-        batch = _Batch(many.oids, scan)
+        batch = self._track(_Batch(many.oids, scan))
         self.expected.update(dict.fromkeys(batch.unused, batch))
-        self._batches.append(batch)
-        if len(self._batches) >= _EVALUATE_AFTER_BATCHES:
-            self._adapt_initial_window(self._batches[-_EVALUATE_AFTER_BATCHES])
-        if len(self._batches) > _MAX_TRACKED_BATCHES:
-            self._forget(self._batches.popleft())
         many.at_least = as_of = previous_tid(many.before)
         many.in_columns = True
         epoch = self._cluster.invalidations.accepted_epoch
@@ -470,20 +445,30 @@ class ReadAhead:
         """Update the statistics and the scans with the batches that have completed. The caller holds the lock."""
         while self._completed:
             batch, received, buffered = self._completed.popleft()
-            self._fetched += len(received) + len(buffered)
-            if received:
-                size = sum(map(len, received.values())) / len(received) + OVERHEAD_BYTES
-                self._record_bytes += (size - self._record_bytes) / 4
             self._forget(batch)
-            batch.unused, batch.count = set(received), len(received)
-            if (scan := batch.scan) is not None:
-                scan.fetched += len(received) + len(buffered)
-                scan.retry_oids, scan.buffered = batch.not_reached({*received, *buffered}), buffered
-                batch.leaves = plain = {oid for oid, data in received.items() if not OID_PATTERN.search(data)}
-                into = tuple(self._followed_classes) if buffered else ()
-                scan.seen.update(plain, [oid for oid, found in buffered.items() if not found[0].startswith(into)])
-            if batch in self._batches:
-                self.expected.update(dict.fromkeys(received, batch))
+            self._process_batch(batch, received, buffered)
+
+    def _process_batch(
+        self, batch: _Batch, received: dict[bytes, bytes], buffered: dict[bytes, RevisionData]
+    ) -> None:
+        self._fetched += len(received) + len(buffered)
+        size = sum(map(len, received.values()))
+        if received:
+            self._update_record_bytes(size / len(received))
+        if batch.credit is not None:  # buffered records are not charged, because their use earns nothing
+            batch.credit.charge(max(len(received), batch.count - len(buffered)), size)
+        batch.unused, batch.count = set(received), len(received)
+        if (scan := batch.scan) is not None:
+            scan.fetched += len(received) + len(buffered)
+            scan.retry_oids, scan.buffered = batch.not_reached({*received, *buffered}), buffered
+            batch.leaves = plain = {oid for oid, data in received.items() if not OID_PATTERN.search(data)}
+            into = tuple(scan.classes)
+            scan.seen.update(plain, [oid for oid, found in buffered.items() if not found[0].startswith(into)])
+        if batch in reversed(self._batches):
+            self.expected.update(dict.fromkeys(received, batch))
+
+    def _update_record_bytes(self, size: float) -> None:
+        self._record_bytes += (size + OVERHEAD_BYTES - self._record_bytes) / 4
 
     def _forget(self, batch: _Batch) -> None:
         """Remove a batch's unused objects from `expected`."""

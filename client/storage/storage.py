@@ -105,8 +105,11 @@ class ClientStorage(ConflictResolvingStorage):
             may refer to them.
         cache_size: Size of the record cache in bytes. All connections share this cache.
         cache_path: A file in which the cache is saved across restarts. Only one process can use it at a time.
-        read_ahead: Maximum number of objects per request when the next loads are predictable. 0 disables
-            read-ahead. With 1,000 or more, a long scan of a shared directory fetches up to 2,000.
+        read_ahead: Maximum number of objects per request that are fetched before the application loads them. 0
+            disables read-ahead and the warm start. With 1,000 or more, a long scan of a shared directory fetches
+            up to 2,000.
+        warm_start: After opening, fetch the objects that the database's other clients use most, in the background,
+            and report this client's first loads to the nodes. It has no effect on an embedded database.
         zone: The zone in which this process runs, matching the nodes' `--zone`. Reads go to nodes in that zone
             while any are available. Defaults to the environment variable RAFTSTORAGE_ZONE.
         blob_dir: A directory that caches blob files, and that several processes can share. Without it, the blob
@@ -169,6 +172,7 @@ class ClientStorage(ConflictResolvingStorage):
         cache_size: int = DEFAULT_BYTES,
         cache_path: str | os.PathLike[str] | None = None,
         read_ahead: int = MAX_BATCH_OBJECTS,
+        warm_start: bool = True,
         zone: str | None = None,
         blob_dir: str | os.PathLike[str] | None = None,
         shared_blob_dir: bool = False,
@@ -240,6 +244,7 @@ class ClientStorage(ConflictResolvingStorage):
         self.pack_gc = pack_gc
         self._commit_first = commit_first
         self._max_read_ahead = read_ahead
+        self._warm_start = warm_start
         self.delivery_timeout = DELIVERY_TIMEOUT_SECONDS
         # An embedded database has no other replica to fall back on, and users of a local file expect no stale
         # reads.
@@ -283,7 +288,9 @@ class ClientStorage(ConflictResolvingStorage):
         self._notifier.subscribe(cluster.invalidations, cache, oids)
         self._packer = Packer(cluster, cache, self._name, self._committer.require_writable)
         self._history = HistoryReader(cluster, self.lastTransaction)
-        self._loader = Loader(cluster, cache, self._max_read_ahead, self._latest_tid, self.lastPack)
+        self._loader = Loader(
+            cluster, cache, self._max_read_ahead, self._latest_tid, self.lastPack, warm_start=self._warm_start
+        )
         cluster.metrics.watch_cache(self._loader.read_ahead.stats)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
@@ -315,6 +322,7 @@ class ClientStorage(ConflictResolvingStorage):
                 return
         if self.cluster.defer_until_committed(self.close):
             return
+        self._loader.close()
         self._opened.close()
         self.cluster.metrics.watch_cache(None)
         self._blobs.close()

@@ -149,7 +149,7 @@ def open_database(target: Target, blob_dir: str | None = None) -> Iterator[Any]:
     else:
         from raftstorage.client import ClientStorage
 
-        storage = ClientStorage(target.address, blob_dir=blob_dir)
+        storage = ClientStorage(target.address, blob_dir=blob_dir, read_ahead=0)  # measure single, cold loads
     with contextlib.closing(ZODB.DB(storage, cache_size=4 * OBJECTS_TO_LOAD)) as db:
         yield db
 

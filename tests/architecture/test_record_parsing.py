@@ -14,7 +14,7 @@ RECORD = re.compile(r"(\w+\.)*(record|data|earlier)(\[.*:.*\])?")
 SEARCH_METHODS = {"find", "index", "split", "partition"}
 #: The functions that may search, and why they decide nothing about a class.
 EXCEPTIONS = {
-    "_class_of": "read-ahead sends the node a prefix of bytes, as a hint",
+    "class_prefix": "read-ahead sends the node a prefix of bytes, as a hint",
     "mark_referenced_databases": "looks for database names; a false match only keeps garbage",
 }
 

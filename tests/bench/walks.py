@@ -99,7 +99,7 @@ def main(values: int = 20_000, rounds: int = 3, seconds: float = 10.0, postgresq
         makers["alone"] = lambda: ClientStorage(cluster.addresses, read_ahead=0)
         for make in makers.values():
             fill(make(), values)
-        makers["ahead"] = lambda: ClientStorage(cluster.addresses)
+        makers["ahead"] = lambda: ClientStorage(cluster.addresses, warm_start=False)
         heading("walk", "readers", *makers, "ahead / ZEO", "ahead / alone")
         for name, walk in WALKS.items():
             for readers in (1, 8) if name == "list" else (1,):

@@ -313,9 +313,11 @@ class FakeCluster:
             return pb.Event(failure=pb.Failure(reason=pb.NO_SUCH_OBJECT, oid=call.oid))
         if found is None:
             return pb.Event(record=pb.Record())
-        return pb.Event(
-            record=pb.Record(data=found.data or b"", serial=found.serial, next_serial=found.next_serial or b"")
-        )
+        record = pb.Record(data=found.data or b"", serial=found.serial, next_serial=found.next_serial or b"")
+        if call.siblings and self.follows_references:
+            many = pb.LoadMany(oids=call.siblings, before=call.before, in_columns=True)
+            record.siblings.CopyFrom(self._load_many(node, many).records)
+        return pb.Event(record=record)
 
     def load_before(self, oid: bytes, before: bytes, _max_bytes: int = 0) -> Revision | None:
         """Imitate the engine's `load_before`."""

@@ -58,6 +58,7 @@ ALL = """
   cache-size 20MB
   cache-path /var/cache/records
   read-ahead 100
+  warm-start off
   zone north
   storage shop
   blob-dir /var/cache/blobs
@@ -97,6 +98,7 @@ def test_every_option_has_a_key_and_is_converted_for_the_constructor() -> None:
         "cache_size": 20 << 20,
         "cache_path": "/var/cache/records",
         "read_ahead": 100,
+        "warm_start": False,
         "zone": "north",
         "storage": "shop",
         "blob_dir": "/var/cache/blobs",

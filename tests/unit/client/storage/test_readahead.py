@@ -18,10 +18,12 @@ from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.session import Connection
+from raftstorage.client.routing import retry
 from raftstorage.client.routing.balancer import ReplicaTable
-from raftstorage.client.storage import readahead
+from raftstorage.client.storage import readahead, referrers
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_LOAD_MANY_OIDS
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
 VALUES = 300
@@ -109,10 +111,10 @@ def test_objects_referenced_by_each_value_are_fetched_with_it(
             threading.Event().wait(0.05)
             return result
 
-        def take_late(self: readahead.ReadAhead, oid: bytes, data: bytes) -> None:
+        def take_late(self: readahead.ReadAhead, oid: bytes, data: bytes, before: bytes) -> None:
             batch_count = len(self._batches)
             kept.clear()
-            take(self, oid, data)
+            take(self, oid, data, before)
             if len(self._batches) > batch_count:
                 assert kept.wait(10.0)
 
@@ -131,6 +133,8 @@ def test_next_batch_is_requested_while_the_application_computes(
     open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A CPU-bound application holds the GIL, which the client's loop needs to send the request."""
+    with open_db().transaction() as connection:
+        connection.root()["list"] = PersistentList(Value(number) for number in range(4000))
     db = open_db()
     ahead, sent, send = db.storage._loader.read_ahead, Counter[str](), Connection.send
 
@@ -220,8 +224,9 @@ def test_buffered_record_is_used_only_while_it_is_valid(
     storage, then = same_host_db.storage, same_host_db.lastTransaction()
     with same_host_db.transaction() as connection:
         assert numbers(connection.root()["tree"].values()) == list(range(LONG))
-        oid, serial = (value := connection.root()["tree"][LONG - 100])._p_oid, value._p_serial
-    assert not storage.cache.has(oid, next_tid(then))
+        values = reversed(list(connection.root()["tree"].values()))
+        value = next(each for each in values if not storage.cache.has(each._p_oid, next_tid(then)))
+        oid, serial = value._p_oid, value._p_serial
     assert storage._loader.read_ahead.load_buffered(oid, next_tid(then))[1:] == (serial, None)
     assert storage._loader.read_ahead.load_buffered(oid, serial) is None, (
         "a revision newer than the snapshot must not be returned"
@@ -260,13 +265,69 @@ def test_read_ahead_can_be_disabled(filled: Any, open_db: Callable[..., ZODB.DB]
     assert served(filled)["load_before"] > VALUES and not served(filled)["load_many"]
 
 
-def test_random_access_fetches_few_extra_records(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
+def count_round_trips(cluster: Any) -> int:
+    return served(cluster)["load_before"] + served(cluster)["load_many"]
+
+
+def make_table(rows: int, columns: int) -> PersistentList:
+    return PersistentList(PersistentList(map(Value, range(columns))) for _ in range(rows))
+
+
+def test_useless_siblings_stop_being_fetched(open_db: Callable[..., ZODB.DB]) -> None:
+    with open_db().transaction() as connection:
+        connection.root()["rows"] = list(make_table(150, 20))
+    db, rng = open_db(), random.Random(1)
+    stats = db.storage._loader.read_ahead.stats
+    with db.transaction() as connection:
+        cells = [rng.choice(row) for row in connection.root()["rows"]]
+        numbers(cells[:50])  # uses up the initial credit
+        before = stats().brought
+        numbers(cells[50:])
+    assert 0 < stats().brought - before < 50
+
+
+@pytest.mark.parametrize("columns", [1, 7, 8])
+def test_nested_walk_recovers_after_unpredictable_loads(
+    filled: Any, open_db: Callable[..., ZODB.DB], columns: int
+) -> None:
+    with open_db().transaction() as connection:
+        connection.root().update(groups=list(make_table(60, 10)), table=make_table(100, columns))
     db = open_db()
     with db.transaction() as connection:
-        values = random.Random(1).sample(list(connection.root()["list"]), 60)
-        assert len(set(numbers(values))) == 60
-    stats = db.storage._loader.read_ahead.stats()
-    assert stats.brought - stats.brought_used < 60
+        numbers(group[0] for group in reversed(connection.root()["groups"]))
+        assert db.storage._loader.read_ahead.stats().read_ahead == 0
+        before = count_round_trips(filled)
+        assert all(numbers(row) == list(range(columns)) for row in connection.root()["table"])
+    assert count_round_trips(filled) - before < 50
+
+
+@pytest.mark.parametrize("new", [True, False])
+def test_siblings_are_fetched_in_any_order(filled: Any, open_db: Callable[..., ZODB.DB], new: bool) -> None:
+    filled.follows_references = new
+    with open_db().transaction() as connection:
+        values = random.Random(1).sample(list(connection.root()["list"]), VALUES)
+        assert sorted(numbers(values)) == list(range(VALUES))
+    assert count_round_trips(filled) < 20
+
+
+def test_read_ahead_recovers_after_records_that_exceed_a_batch(
+    filled: Any, open_db: Callable[..., ZODB.DB]
+) -> None:
+    with open_db().transaction() as connection:
+        connection.root()["large"] = PersistentList(PersistentList([bytes(120_000)]) for _ in range(2))
+    with open_db(cache_size=1_000_000).transaction() as connection:
+        assert all(connection.root()["large"])
+        assert numbers(connection.root()["list"]) == list(range(VALUES))
+    assert count_round_trips(filled) < 50
+
+
+def test_lagging_replica_is_not_asked_for_siblings(open_db: Callable[..., ZODB.DB]) -> None:
+    """It needs only the latest change of the missed object, so its siblings could be stale."""
+    storage = open_db().storage
+    last = storage.lastTransaction()
+    load = pb.LoadBefore(oid=bytes(8), at_least=next_tid(last), siblings=[(1).to_bytes(8)])
+    sent = next(retry.load_flow(storage.cluster.context, load, 10, lambda *_: last)).send.call.message
+    assert (sent.at_least, sent.siblings) == (last, [])
 
 
 def test_scan_that_starts_in_the_middle_is_detected(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
@@ -386,8 +447,6 @@ def test_threads_share_fetched_records(filled: Any, open_db: Callable[..., ZODB.
 
 
 def test_refused_read_ahead_is_not_an_error(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
-    import raftstorage.proto.storage_pb2 as pb
-
     db = open_db()
     filled.fail_next["load_many"] = [pb.NO_SUCH_OBJECT] * 1000
     with db.transaction() as connection:
@@ -411,10 +470,25 @@ def test_closed_storage_raises_and_does_not_block_other_storages(
         assert numbers(connection.root()["list"]) == list(range(VALUES))
 
 
-def test_large_records_are_not_kept_alive(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
-    """Otherwise each thread of a server would hold its latest records in memory, in addition to the cache."""
-    ahead = open_db().storage._loader.read_ahead
-    reference = b"C\x08" + bytes(8)
-    ahead.on_load(reference + bytes(1 << 20))
-    ahead.on_load(reference)
-    assert ahead._thread.cursors and max(len(each.data) for each in ahead._thread.cursors) < 1 << 20
+def test_referrer_table_is_bounded_and_keeps_the_records_in_use() -> None:
+    table = referrers.ReferrerTable()
+    for number in range(2 * referrers.MAX_CLASSES):
+        references = [(100 * number + each).to_bytes(8) for each in range(100)]
+        table.add(referrer := referrers.Referrer(number.to_bytes(8), b"class %d" % number, references, None))
+        table.credit_of(referrer)
+        assert table.find(bytes(8)) is not None
+    assert table.find((100).to_bytes(8)) is None
+    assert len(table._by_reference) <= referrers.MAX_REFERENCES and len(table._credits) <= referrers.MAX_CLASSES
+
+
+def test_scans_and_batches_are_released(
+    filled: Any, open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, limit in {"_MAX_TRACKED_BATCHES": 5, "_MAX_ACTIVE_BATCHES": 2, "_MAX_SCAN_OBJECTS": 50}.items():
+        monkeypatch.setattr(readahead, name, limit)
+    db = open_db(read_ahead=20)
+    with db.transaction() as connection:
+        assert numbers(connection.root()["list"]) == list(range(VALUES))
+    batches = db.storage._loader.read_ahead._batches
+    assert [batch.scan is None for batch in batches] == [True, True, True, False, False]
+    assert len(batches[-1].scan.seen) < 100 and count_round_trips(filled) < 30
