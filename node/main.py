@@ -33,6 +33,7 @@ from raftstorage.node.recover import recover
 from raftstorage.node.rpc.server import PortInUse
 from raftstorage.node.rpc.tls import Security
 from raftstorage.node.snapshots.install import InstallError
+from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import WalError
 from raftstorage.proto.auth import TokenError
@@ -57,10 +58,10 @@ SWITCH_INTERVAL_SECONDS = 0.0002
 _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
 
 
-async def _serve(options: NodeOptions, versions: Versions, ready: str) -> None:
+async def _serve(options: NodeOptions, upkeep: UpkeepOptions, versions: Versions, ready: str) -> None:
     context = configure(options.node_id, options.log_format, options.log_level, sys.stderr)
     finish_tracing = start_tracing(os.environ)
-    node = Node(options, versions=versions)
+    node = Node(options, upkeep=upkeep, versions=versions)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -164,7 +165,7 @@ def build_options(flags: NodeFlags) -> NodeOptions:
 
 
 def _run(flags: NodeFlags) -> None:
-    options = build_options(flags)
+    options, upkeep = build_options(flags), UpkeepOptions.from_flags(flags)
     if flags.ready not in ("json", "text"):
         raise OptionError(f"--ready {flags.ready!r} is not one of json, text")
     versions = parse_versions(flags.pretend_versions)
@@ -176,7 +177,7 @@ def _run(flags: NodeFlags) -> None:
     raise_open_files_limit()
     keep_freed_memory()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_serve(options, versions, flags.ready))
+        runner.run(_serve(options, upkeep, versions, flags.ready))
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -31,6 +31,7 @@ from raftstorage.node.monitoring.activity import ActivityRecorder
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.tracing import TracedObserver, TracedTransport, Tracing
+from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
 from raftstorage.node.options import NodeOptions, split_address
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
@@ -57,6 +58,10 @@ from raftstorage.node.service.storage import SessionLimits, StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
 from raftstorage.node.service.warm_list import WarmListFiles
 from raftstorage.node.snapshots import ServeOptions, SnapshotFetcher, SnapshotStore
+from raftstorage.node.upkeep.facts import estimate_restore_bytes
+from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.node.upkeep.runner import JobRunner
+from raftstorage.node.upkeep.supervisor import Supervisor
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.stores.locations import absolute_location
@@ -85,6 +90,7 @@ class Node:
 
     Args:
         options: The node's configuration.
+        upkeep: The jobs that the node runs as child processes. With TLS, `options.tls` must be a directory.
         fatal: Called when the log or the database fails. It must not return. The default exits the process.
         versions: The protocol versions and feature levels that the node reports. Tests override them.
 
@@ -98,6 +104,7 @@ class Node:
         self,
         options: NodeOptions,
         *,
+        upkeep: UpkeepOptions | None = None,
         fatal: Callable[[BaseException], NoReturn] = abort_process,
         versions: Versions = VERSIONS,
     ) -> None:
@@ -115,6 +122,7 @@ class Node:
         self._fatal: Callable[[BaseException], NoReturn] = lambda error: fatal(
             explain_disk_full(self._directory.explain(error), options.directory)
         )
+        self._upkeep = upkeep or UpkeepOptions()
         self._notified_role = ""
         self._tasks: set[asyncio.Task[None]] = set()
         self._exit_stack = AsyncExitStack()
@@ -281,6 +289,7 @@ class Node:
         driver.on_ready.append(self._on_ready)
         self._bind()
         close.callback(self.metrics.close)
+        self._supervisor = self._create_supervisor()
         self._members.restored = restored
         self._members.founder_instances = (
             directory.metadata.founder_instances if directory.metadata is not None else {}
@@ -304,6 +313,25 @@ class Node:
         probe = tier.probe_forever(partial(has_offloaded_blobs, driver.databases))
         for work in (*parts.background_tasks(), self._recorder.run(), promotion.run(), ready, seek, probe):
             self._start_background_task(work, close)
+        self._start_background_task(self._supervisor.run(), close)
+
+    @property
+    def _dialable_address(self) -> str:
+        return self.address if self.options.advertised.endswith(":0") else self.options.advertised
+
+    def _create_supervisor(self) -> Supervisor:
+        upkeep, tls = self._upkeep, self.options.tls
+        runner = JobRunner(
+            upkeep,
+            self._dialable_address,
+            tls if isinstance(tls, Path) else None,
+            self._directory.path / "test-restore",
+            reserve_bytes=lambda: self.disk.gauge.reserve,
+            restore_bytes=partial(estimate_restore_bytes, self.driver.databases),
+        )
+        supervisor = Supervisor(upkeep, self.driver, self.identity.cluster_id, self._storage.services, runner)
+        self.metrics.registry.register(UpkeepCollector(upkeep.settings, supervisor.read_state))
+        return supervisor
 
     def _record_clean_stop(self, error_type: type[BaseException] | None, *_: object) -> None:
         """Record that `stop` has closed the log and the databases without an error."""
@@ -453,7 +481,7 @@ class Node:
     def _record_own_info(self) -> None:
         own = Member(
             self.identity.node_id,
-            address=self.options.advertised if not self.options.advertised.endswith(":0") else self.address,
+            address=self._dialable_address,
             instance=self.identity.instance,
             version=self.versions.level,
         )
@@ -484,6 +512,7 @@ class Node:
             memory=self.metrics.memory_bytes,
             certificate=self.metrics.certificate,
             starts=lambda: self._peers.handshaker.starts or pb.Starts(),
+            upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
         )
 
     def _problems(self) -> list[str]:
@@ -491,7 +520,9 @@ class Node:
         problems = [problem.text for problem in self._peers.problems()] + self._members.problems()
         problems += self._security.problems()
         tier_problem = self._tier_reader.problem(has_offloaded_blobs(self.driver.databases))
-        problems += filter(None, (self.disk.problem(), self._installer.problem(), tier_problem))
+        problems += filter(
+            None, (self.disk.problem(), self._installer.problem(), tier_problem, self._supervisor.problem())
+        )
         if (seconds := self._recorder.sync_seconds()) > SLOW_DISK_SECONDS:
             what = f"the disk takes {seconds:.1f} s for a log write"
             problems.append(format_problem(what, "check for other load on the disk and for hardware faults"))

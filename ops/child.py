@@ -13,8 +13,9 @@ import runpy
 import signal
 import sys
 
+from raftstorage.proto.upkeep import PARENT_VARIABLE as PARENT_VARIABLE
+
 _PR_SET_PDEATHSIG = 1
-PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
 
 
 def die_with_parent() -> None:

@@ -47,13 +47,14 @@ _recent_ports: deque[int] = deque(maxlen=1000)
 
 _POLL_SECONDS = 0.05
 
-#: Variables that local nodes do not inherit, because they set the membership of this machine's real node. With
-#: them, a temporary node could join the real cluster as a voter. The configuration file can set the same options.
-_MEMBERSHIP_VARIABLES = frozenset(
+#: Variables that local nodes do not inherit, because they are for this machine's real node. With them, a temporary
+#: node could join the real cluster or write to its stores. The configuration file can set the same options.
+_REAL_NODE_VARIABLES = frozenset(
     variable_name(flag)
     for flag in (
         "--config", "--id", "--cluster-id", "--member", "--join", "--learner", "--standby", "--alone", "--rejoin",
-        "--ask", "--advertise", "--advertise-ip",
+        "--ask", "--advertise", "--advertise-ip", "--backup", "--backup-keep", "--backup-key-file",
+        "--backup-try-every", "--offload-after", "--pack-days", "--pack-collect", "--follow", "--follow-all",
     )
 )  # fmt: skip
 
@@ -540,7 +541,7 @@ class LocalCluster:
 
     def launch(self, i: int) -> ProcessHandle:
         """Start node `i`'s process. Runs on the cluster's launcher thread. A subclass may override it."""
-        inherited = {name: value for name, value in os.environ.items() if name not in _MEMBERSHIP_VARIABLES}
+        inherited = {name: value for name, value in os.environ.items() if name not in _REAL_NODE_VARIABLES}
         environment = inherited | {PARENT_VARIABLE: str(os.getpid()), "PYTHONUNBUFFERED": "1"}
         with self.log_path(i).open("ab") as log:
             # Start a new session, so that Ctrl-C in the terminal reaches only the process that runs the cluster.

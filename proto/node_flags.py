@@ -203,6 +203,86 @@ class NodeFlags:
             "directory. See `raftstorage blobs offload`.",
         ),
     ] = ""
+    offload_after: Annotated[
+        str,
+        typer.Option(
+            metavar="DAYS", help="Continuously move blobs that are older than this, such as 1d, to --blob-store."
+        ),
+    ] = ""
+    backup: Annotated[
+        str,
+        typer.Option(
+            metavar="LOCATION",
+            help="Continuously back up all databases to s3://BUCKET/PREFIX, gs://..., az://... or a shared "
+            "directory.",
+        ),
+    ] = ""
+    backup_keep: Annotated[
+        str,
+        typer.Option(
+            metavar="POLICY",
+            help="Prune the backup daily with this retention policy, such as 7d,4w,12m. By default everything "
+            "is kept.",
+        ),
+    ] = ""
+    backup_key_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PATH", help="Key that encrypts --backup, and decrypts a backup that --follow reads."
+        ),
+    ] = None
+    backup_try_every: Annotated[
+        str,
+        typer.Option(
+            metavar="DAYS",
+            help="Interval between test restores of --backup. The default is 7d, and 0 means never.",
+        ),
+    ] = ""
+    pack_days: Annotated[
+        str, typer.Option(metavar="DAYS", help="Pack all databases daily, and keep the history of this many days.")
+    ] = ""
+    pack_collect: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="If the cluster has several databases, --pack-days removes unreferenced objects only in "
+            "these, or with * in all. May be repeated.",
+        ),
+    ] = None
+    verify_every: Annotated[
+        str,
+        typer.Option(
+            metavar="DAYS",
+            help="Interval between verifications of all nodes' data. The default is 7d with --backup, and "
+            "otherwise 0, which means never.",
+        ),
+    ] = ""
+    upkeep_time: Annotated[
+        str,
+        typer.Option(
+            metavar="HH:MM", help="Time of day, in UTC, for packs, prunes, verifications and test restores."
+        ),
+    ] = "03:00"
+    upkeep_memory_bytes: Annotated[
+        int,
+        typer.Option(
+            metavar="SIZE", help="On Linux, a job that uses more memory than this is killed and restarted."
+        ),
+    ] = 2 << 30
+    follow: Annotated[
+        str,
+        typer.Option(
+            help="Run as a read-only secondary site that replicates from this source: the nodes of another "
+            "cluster (host:port,...) or backup:LOCATION.",
+        ),
+    ] = ""
+    follow_all: Annotated[
+        bool, typer.Option("--follow-all", help="With --follow, replicate every database, as `follow --all` does.")
+    ] = False
+    follow_tls: Annotated[
+        Path | None,
+        typer.Option(help="TLS directory with the reader role for the --follow cluster. Default: same as --tls."),
+    ] = None
     ready: Annotated[
         str, typer.Option(help="Format of the line printed when the node is ready: json or text.")
     ] = "json"

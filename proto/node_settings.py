@@ -25,7 +25,7 @@ _UNIT_PARSERS: dict[str, Callable[[str], float]] = {"-bytes": parse_size, "-seco
 #: Matches the variables that Kubernetes sets for a Service whose name starts with `raftstorage-node`.
 _SERVICE_VARIABLE = re.compile(r"_(SERVICE_HOST|PORT)(_|$)")
 #: In a file, the values of these options are relative to the file's directory.
-_PATH_FLAGS = ("--dir", "--tls", "--tokens", "--follow-tls")
+_PATH_FLAGS = ("--dir", "--tls", "--tokens", "--follow-tls", "--backup-key-file")
 #: The mutually exclusive ways for an empty node to find its cluster, each with the options that may accompany it.
 _BOOTSTRAP_FLAGS = {
     "--member": {"--rejoin", "--ask"},
@@ -258,7 +258,7 @@ def _to_flags(option: Any, value: object, base: Path) -> list[str]:
         return []
     if flag in _PATH_FLAGS:
         return [f"{flag}={expand_path(text, base)}"]
-    if flag == "--blob-store":
+    if flag in ("--blob-store", "--backup"):
         return [f"{flag}={_resolve_location(text, base)}"]
     if flag == "--follow" and (location := backup_location(text)):
         return [f"{flag}={BACKUP_PREFIX}{_resolve_location(location, base)}"]

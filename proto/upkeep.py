@@ -11,6 +11,8 @@ FOLLOW = "follow"
 #: The state of a job on a secondary or fenced site.
 IDLE_STATE = "idle on a read-only site"
 
+#: Holds the id of the process with which `raftstorage.ops.child` dies.
+PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
 #: Holds the number of the file descriptor that receives the reports.
 REPORT_VARIABLE = "RAFTSTORAGE_JOB_REPORT_FD"
 #: The job is not hung.

@@ -10,8 +10,9 @@ from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
+from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
 from raftstorage.node.service.tier_reader import TierReader
-from raftstorage.proto.admin_pb2 import Followed
+from raftstorage.proto.admin_pb2 import Followed, UpkeepJob, UpkeepState
 from raftstorage.proto.storage_pb2 import PackState, Subscription
 from raftstorage.proto.transport.tls import TlsFiles
 
@@ -32,6 +33,7 @@ application must serve that registry itself. The `storage` label is the storage'
 def render() -> list[str]:
     node = NodeMetrics()
     node.registry.register(TierCollector(lambda: None, TierReader()))
+    node.registry.register(UpkeepCollector({}, lambda: UpkeepState(jobs=[UpkeepJob(name="example")])))
     subscribers = [Subscription(name="example", tried=1)]
     node.watch_databases(
         lambda: [

@@ -10,11 +10,12 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Literal
 
-from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
+from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS, UPKEEP_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import is_default_name, join_database
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid, tid_to_seconds
+from raftstorage.proto.upkeep import VERIFY
 from raftstorage.proto.util.text import format_count
 
 from .problems import split_problem
@@ -28,6 +29,7 @@ from .status import (
     has_quorum,
     leader_of,
 )
+from .upkeep import describe_differences, find_upkeep_source, is_overdue
 
 #: A member is reported as lagging if it is behind by more than this many seconds or log entries.
 MAX_LAG_SECONDS = 10.0
@@ -119,6 +121,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
         *_check_contention(statuses),
         *_check_databases(statuses),
         *_check_offloader(statuses),
+        *_check_upkeep(statuses),
     ]
     return sorted(found, key=lambda finding: not finding.grave)
 
@@ -520,6 +523,30 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
     elif tier.problem:
         yield Finding(f"the offloader reports a problem ({tier.problem})", "check the offloader's log")
+
+
+def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report upkeep jobs that are overdue or failing, and options on which the nodes disagree."""
+    source = find_upkeep_source(statuses)
+    for job in source.upkeep.state.jobs:
+        advice = (
+            f"remove the cause; the job is retried automatically. The leader logs its output as job={job.name}"
+        )
+        if is_overdue(job, source.clock):
+            yield Finding(
+                f"the {job.name} job is overdue ({job.last_error if job.failures else job.state})", advice
+            )
+        elif job.failures:  # a failed verification may mean corrupt data
+            yield Finding(f"the {job.name} job failed ({job.last_error})", advice, advisory=job.name != VERIFY)
+    # These are advisory, because `status --strict` must pass during the rolling restart that changes an option.
+    if differences := "; ".join(describe_differences(statuses)):
+        yield Finding(
+            f"the nodes' upkeep options differ ({differences})",
+            "restart the nodes with the same options. Nothing is deleted under an option that differs",
+            advisory=True,
+        )
+    if source.upkeep.settings.options and 0 < source.level < UPKEEP_LEVEL:
+        yield Finding("the upkeep jobs do not run yet", "finish the upgrade of all nodes", advisory=True)
 
 
 def _check_site(

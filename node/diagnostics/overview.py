@@ -13,6 +13,7 @@ from raftstorage.proto import admin_pb2 as pb
 from .databases import DatabaseSummary, has_names, summarize_databases
 from .findings import Finding, Health, assess_health, diagnose
 from .status import SHORT_ID_LENGTH, NodeStatus, leader_of
+from .upkeep import find_upkeep_source, list_notices
 
 #: Rates are averaged over a window of this many seconds.
 RATE_WINDOW_SECONDS = 5
@@ -57,6 +58,9 @@ DATABASE_COLUMNS = (
     Column("last commit"),
     Column("clients"),
     Column("backup age"),
+)
+JOB_COLUMNS = tuple(
+    Column(name, is_number=False) for name in ("job", "state", "last success", "next run", "last error")
 )
 
 
@@ -113,6 +117,10 @@ class Overview:
     #: The cells of each database. Empty if the cluster has only its default database.
     databases: Sequence[list[str]] = ()
     database_columns: tuple[Column, ...] = DATABASE_COLUMNS
+    #: The cells of each upkeep job.
+    jobs: Sequence[list[str]] = ()
+    job_columns: tuple[Column, ...] = JOB_COLUMNS
+    notices: Sequence[str] = ()
 
 
 def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
@@ -142,7 +150,25 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
         commits=commits,
         cluster=(leader_reply or replies[0]).cluster_id[:SHORT_ID_LENGTH] if replies else "",
         databases=[format_database(each) for each in databases] if has_names(databases) else [],
+        jobs=format_jobs(statuses),
+        notices=list_notices(statuses),
     )
+
+
+def format_jobs(statuses: Sequence[NodeStatus]) -> list[list[str]]:
+    """Return the cells of each upkeep job, in the order of JOB_COLUMNS."""
+    source = find_upkeep_source(statuses)
+    now = source.clock
+    return [
+        [
+            job.name,
+            job.state,
+            f"{format_duration(now - job.last_success)} ago" if job.last_success else "never",
+            f"in {format_duration(job.next_run - now)}" if job.next_run > now else NO_VALUE,
+            f"{format_duration(now - job.last_failure)} ago: {job.last_error}" if job.last_error else NO_VALUE,
+        ]
+        for job in source.upkeep.state.jobs
+    ]
 
 
 def format_database(database: DatabaseSummary) -> list[str]:

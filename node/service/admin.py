@@ -161,6 +161,7 @@ class StatusSources:
         memory: The memory used by the process, in bytes.
         starts: The record of the node's latest starts.
         certificate: The validity of the first to expire of the certificates that the node needs.
+        upkeep: The settings and the state of the upkeep jobs.
     """
 
     connected: Callable[[int], bool] = lambda node: False
@@ -174,6 +175,7 @@ class StatusSources:
     memory: Callable[[], int] = lambda: 0
     starts: Callable[[], Starts] = Starts
     certificate: Callable[[], pb.Validity | None] = lambda: None
+    upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -247,6 +249,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             copies=subscriber_statuses(engine, packing),
             followed=site_status(engine),
             pack_wanted=packing.wanted,
+            upkeep=None if caller.is_scoped else self._sources.upkeep(),
             database=row.name,
             databases=self._catalog.describe_all(caller) if request.databases else (),
         )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import hmac
 import json
+import os
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -29,6 +31,7 @@ FIRST_RESPONSE_SECONDS = 1.0
 IDLE_TIMEOUT_SECONDS = 10.0
 
 REQUEST = pb.StatusRequest(activity=True, databases=True)
+_REDACTION_KEY = os.urandom(16)
 
 
 class ClusterMonitor:
@@ -172,6 +175,12 @@ def _redact(status: NodeStatus) -> NodeStatus:
     if reply.HasField("tier"):
         reply.tier.location = ""
         reply.tier.problem = reply.tier.problem and "run `raftstorage status` for details"
+    for job in reply.upkeep.state.jobs:
+        job.location, job.last_error = "", job.last_error and "run `raftstorage status` for details"
+    for settings in (reply.upkeep.settings, *reply.upkeep.state.members.values()):
+        for option, value in list(settings.options.items()):
+            # A keyed hash shows which values differ, without revealing a location.
+            settings.options[option] = "value " + hmac.digest(_REDACTION_KEY, value.encode(), "sha256")[:3].hex()
     for copy in chain(reply.copies, *(each.copies for each in reply.databases)):
         # The name may reveal the address of a backup or site. Its prefix distinguishes the two.
         copy.name = SITE_SUBSCRIBER_PREFIX if copy.name.startswith(SITE_SUBSCRIBER_PREFIX) else ""

@@ -16,12 +16,16 @@ from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, h
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.overview import (
     DATABASE_COLUMNS,
+    JOB_COLUMNS,
     NO_VALUE,
+    Column,
     format_database,
     format_duration,
+    format_jobs,
     format_size,
 )
 from raftstorage.node.diagnostics.status import NodeStatus, group_by_timeline, has_quorum, leader_of
+from raftstorage.node.diagnostics.upkeep import find_upkeep_source, is_overdue, list_notices
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
@@ -307,6 +311,7 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
             node["certificate"] = scalar_fields(reply.certificate)
             node["followed"] = scalar_fields(reply.followed) if reply.HasField("followed") else None
             node["tier"] = scalar_fields(reply.tier) if reply.HasField("tier") else None
+            node["upkeep"] = dict(sorted(reply.upkeep.settings.options.items()))
             node["copies"] = [scalar_fields(copy) for copy in reply.copies]
             node["holds"] = [{"client": scalar_fields(hold.client), **hold_as_json(hold)} for hold in reply.holds]
             node["contended"] = [
@@ -315,6 +320,7 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
             ]
             node["peers"] = [scalar_fields(peer) for peer in reply.peers]
         nodes.append(node)
+    source = find_upkeep_source(statuses)
     return {
         "health": assess_health(statuses),
         "client_version": SOFTWARE_VERSION,
@@ -322,6 +328,10 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
         "quorum": has_quorum(statuses),
         "nodes": nodes,
         "databases": [database_as_json(each) for each in summarize_databases(statuses)],
+        "jobs": [
+            scalar_fields(job) | {"overdue": is_overdue(job, source.clock)} for job in source.upkeep.state.jobs
+        ],
+        "notices": list_notices(statuses),
     }
 
 
@@ -381,15 +391,21 @@ def print_status_table(statuses: Sequence[NodeStatus], console: Console) -> None
     console.print(table)
     if has_names(databases := summarize_databases(statuses)):
         print_database_table(databases, console)
+    if jobs := format_jobs(statuses):
+        _print_table(JOB_COLUMNS, jobs, console)
 
 
 def print_database_table(databases: Sequence[DatabaseSummary], console: Console) -> None:
     """Print the table of `raftstorage database list`."""
+    _print_table(DATABASE_COLUMNS, [format_database(each) for each in databases], console)
+
+
+def _print_table(columns: Sequence[Column], rows: Sequence[Sequence[str]], console: Console) -> None:
     table = Table(box=None, padding=(0, 2, 0, 0))
-    for column in DATABASE_COLUMNS:
+    for column in columns:
         table.add_column(column.name, justify="right" if column.is_number else "left", overflow="fold")
-    for each in databases:
-        table.add_row(*map(Text, format_database(each)))
+    for row in rows:
+        table.add_row(*map(Text, row))
     console.print(table)
 
 
@@ -417,7 +433,10 @@ def print_findings(statuses: Sequence[NodeStatus], console: Console) -> None:
     for finding in findings:
         style = "bold red" if finding.grave else "yellow"
         console.print(str(finding), style=style, markup=False, highlight=False, soft_wrap=True)
-    if not findings:
+    notices = list_notices(statuses)
+    for notice in notices:
+        console.print(f"notice: {notice}", markup=False, highlight=False, soft_wrap=True)
+    if not (findings or notices):
         console.print("all is well", style="green")
 
 

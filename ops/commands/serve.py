@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import copy
 import os
-import signal
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
-from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.connect import normalize_site
 from raftstorage.ops.errors import CommandError, require_node
 from raftstorage.ops.options import JsonOption
@@ -20,14 +17,11 @@ from raftstorage.ops.terminal import cli_command
 from raftstorage.proto.databases import split_database
 from raftstorage.proto.node_flags import node_command
 from raftstorage.proto.node_settings import (
-    CHECK_FLAG,
     VARIABLE_PREFIX,
     apply_settings,
-    find_member_address,
     find_value,
 )
 from raftstorage.proto.sites import is_backup
-from raftstorage.proto.transport.tls import TLS_VARIABLE
 from typer.core import TyperCommand
 
 DEFAULT_LISTEN_ADDRESS = "127.0.0.1:7441"
@@ -36,7 +30,7 @@ serve_app = typer.Typer()
 
 
 class _ServeCommand(TyperCommand):
-    """Lists the node's options in addition to its own, but leaves their parsing to the node."""
+    """Lists the node's options, but leaves their parsing to the node."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -52,24 +46,7 @@ class _ServeCommand(TyperCommand):
 
 @serve_app.command(cls=_ServeCommand, context_settings={"allow_extra_args": True, "ignore_unknown_options": True})
 @cli_command
-def serve(
-    context: typer.Context,
-    followed: Annotated[
-        str,
-        typer.Option(
-            "--follow",
-            help="Run as a read-only secondary site that replicates from this source: the nodes of another "
-            "cluster (host:port,...) or backup:LOCATION.",
-        ),
-    ] = "",
-    follow_all: Annotated[
-        bool, typer.Option("--follow-all", help="With --follow, replicate every database, as `follow --all` does.")
-    ] = False,
-    follow_tls: Annotated[
-        Path | None,
-        typer.Option(help="TLS directory with the reader role for the --follow cluster. Default: same as --tls."),
-    ] = None,
-) -> None:
+def serve(context: typer.Context) -> None:
     """Run one node in the foreground. Creates a single-node database if the directory is empty.
 
     The directory may also be one that an application has opened as embedded:DIR. With --join HOST:PORT,... the
@@ -77,14 +54,14 @@ def serve(
     --member, it listens on 127.0.0.1:7441. `python -m raftstorage.node --help` lists the exit statuses.
     """
     require_node("raftstorage serve")
-    own = {"--follow": followed, "--follow-tls": follow_tls}
-    flags = [f"{flag}={value}" for flag, value in own.items() if value] + ["--follow-all"] * follow_all
-    args = apply_settings(context.command.params, [*flags, *context.args], os.environ)
+    args = apply_settings(context.command.params, context.args, os.environ)
     if site := find_value("--follow", args):
-        start_follower(site, args)
+        site = normalize_site(site)
+        if "--follow-all" in args and not is_backup(site) and (name := split_database(site)[1]):
+            raise CommandError(f"--follow-all cannot be combined with the database name {name!r}: remove one", 2)
     elif "--follow-all" in args:
         raise CommandError("--follow-all needs a source to replicate from: add --follow", 2)
-    exec_node([word for word in args if word.partition("=")[0] not in {*own, "--follow-all"}])
+    exec_node(args)
 
 
 @cli_command
@@ -121,37 +98,6 @@ def exec_node(args: Sequence[str]) -> NoReturn:
     if not given & {"--join", "--standby", "--member"}:
         defaults.append("--alone")
     _exec_node_program([*defaults, *args])
-
-
-def start_follower(site: str, args: Sequence[str]) -> None:
-    """Start `raftstorage follow` as a child process that exits together with the node.
-
-    `args` are the options of `serve`. With --check, they are only validated. Raises ValueError or CommandError if
-    `site` is invalid.
-    """
-    site = normalize_site(site)
-    address = (
-        find_value("--advertise", args)
-        or find_member_address(args)
-        or find_value("--listen", args)
-        or DEFAULT_LISTEN_ADDRESS
-    )
-    environment = os.environ | {PARENT_VARIABLE: str(os.getpid())}
-    if tls := find_value("--tls", args):
-        environment[TLS_VARIABLE] = tls
-    words = ["follow", site, "--to", address, "--beside", address]
-    if "--follow-all" in args:
-        if not is_backup(site) and (name := split_database(site)[1]):
-            raise CommandError(f"--follow-all cannot be combined with the database name {name!r}: remove one", 2)
-        words.append("--all")
-    if site_tls := find_value("--follow-tls", args):
-        words += ["--site-tls", site_tls]
-    if CHECK_FLAG in args:
-        return
-    # The node survives SIGHUP, so its replication must survive too. The child process inherits this setting.
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    command = [sys.executable, "-m", "raftstorage.ops.child", "raftstorage.ops.cli", *words]
-    subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=sys.stderr.fileno())
 
 
 def _exec_node_program(args: Sequence[str]) -> NoReturn:

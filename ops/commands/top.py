@@ -105,12 +105,13 @@ def _render_frame(view: Overview, console: Console, max_events: int) -> Renderab
     events = _make_table([("UTC", False), ("ago", True), ("event", False), ("reported by node", False)])
     for event in view.events[:max_events]:
         events.add_row(event.time, event.ago, Text(event.text), ", ".join(map(str, event.by)))
-    databases = _make_table([(each.name, each.is_number) for each in view.database_columns])
-    for database in view.databases:
-        databases.add_row(*map(Text, database))
     tables: list[RenderableType] = [nodes, Text()]
-    if view.databases:
-        tables += [databases, Text()]
+    for columns, rows in ((view.database_columns, view.databases), (view.job_columns, view.jobs)):
+        table = _make_table([(each.name, each.is_number) for each in columns])
+        for texts in rows:
+            table.add_row(*map(Text, texts))
+        tables += [table, Text()] if rows else []
+    findings += [Text(f"notice: {notice}") for notice in view.notices]
     state = findings or [Text("all is well", "green")]
     return Group(head, *state, figures, *_render_commit_graph(view.commits, console), *tables, events)
 

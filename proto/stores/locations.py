@@ -33,6 +33,11 @@ def absolute_location(location: str) -> str:
     return str(parsed.absolute())
 
 
+def has_credentials(url: str) -> bool:
+    """Return whether a bucket URL contains a password or a query."""
+    return _CREDENTIALS.search(url) is not None
+
+
 def open_blob_store(location: str, retry_policy: tuple[float, float, int] | None = None) -> Store:
     """Open the blob store at a path or URL, without sending a request. `retry_policy` is as for `BucketStore`.
 
@@ -41,7 +46,7 @@ def open_blob_store(location: str, retry_policy: tuple[float, float, int] | None
     if not location:
         raise StoreError("no blob store location given: specify a directory or a bucket URL")
     parsed = parse_location(location)
-    if isinstance(parsed, str) and _CREDENTIALS.search(parsed):  # the location appears in errors and in the status
+    if isinstance(parsed, str) and has_credentials(parsed):  # the location appears in errors and in the status
         raise StoreError(
             "the URL of a blob store must not contain a password or a query: pass credentials and settings in "
             "environment variables"

@@ -1,0 +1,73 @@
+"""Interprets what the nodes report about their upkeep jobs. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.upkeep import BACKUP, IDLE_STATE, PACK
+
+from .databases import summarize_databases
+from .status import NodeStatus, leader_of
+
+#: A notice names at most this many databases.
+MAX_NAMED_DATABASES = 5
+
+
+def find_upkeep_source(statuses: Sequence[NodeStatus]) -> pb.StatusReply:
+    """Return the leader's response, or else the most current response. It is empty if no node responded."""
+    leader = leader_of(statuses)
+    replies = [status.reply for status in ([leader] if leader else statuses) if status.reply is not None]
+    return max(replies, key=lambda reply: reply.applied_index, default=pb.StatusReply())
+
+
+def is_overdue(job: pb.UpkeepJob, now: float) -> bool:
+    return 0 < job.deadline < now
+
+
+def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Describe each option on which the members disagree. A member that is down has its last known settings."""
+    source = find_upkeep_source(statuses)
+    members = {source.node_id, *(peer.node_id for peer in source.peers)}
+    settings = {node: each.options for node, each in source.upkeep.state.members.items()}
+    for reply in (status.reply for status in statuses if status.reply is not None):
+        if reply.cluster_id == source.cluster_id and reply.node_id in members:
+            settings[reply.node_id] = reply.upkeep.settings.options
+    for option in sorted({option for each in settings.values() for option in each}):
+        nodes: dict[str, list[str]] = {}
+        for node in sorted(settings):
+            nodes.setdefault(settings[node].get(option, "unset"), []).append(str(node))
+        if len(nodes) > 1:
+            values = (f"{value} on node{'s' * (len(ids) > 1)} {', '.join(ids)}" for value, ids in nodes.items())
+            yield f"{option} is {' but '.join(values)}"
+
+
+def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return reminders of upkeep that nobody does. They do not affect the cluster's health."""
+    source = find_upkeep_source(statuses)
+    if not source.HasField("upkeep"):
+        return []
+    notices, jobs = [], {job.name for job in source.upkeep.state.jobs if job.state != IDLE_STATE}
+    databases = summarize_databases(statuses)
+    unsaved = [
+        each.status
+        for each in databases
+        if each.backup_age is None and (each.status.followed.untold or not each.status.followed.site)
+    ]
+    names = [each.name for each in unsaved if any(each.last_tid)]
+    has_no_backup = 0 < len(unsaved) == len(databases)
+    if BACKUP not in jobs and (has_no_backup or names):
+        subject = "this cluster" if has_no_backup else _format_names(names)
+        notices.append(f"there is no backup of {subject}. Set the node option backup, or run raftstorage backup")
+    if PACK not in jobs and source.upkeep.unpacked:
+        notices.append(
+            f"no pack has removed the old history of {_format_names(source.upkeep.unpacked)}. To free disk space, "
+            "set the node option pack-days, or run raftstorage pack --days DAYS"
+        )
+    return notices
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = len(names) - MAX_NAMED_DATABASES
+    listed = ", ".join(names[:MAX_NAMED_DATABASES]) + (f" and {more} more" if more > 0 else "")
+    return f"the database{'s' * (len(names) > 1)} {listed}"

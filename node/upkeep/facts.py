@@ -1,0 +1,106 @@
+"""Reads from a node what the upkeep schedule depends on, leaving out whatever a tenant can choose."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Mapping
+
+from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.storage import StorageService
+from raftstorage.proto.auth import has_role
+from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
+from raftstorage.proto.upkeep import BACKUP, OFFLOAD, PACK
+from raftstorage.proto.util.text import sanitize_text
+
+#: A separate backup reports at least once a minute. After this long without a report, it counts as stopped.
+MAX_BACKUP_SILENCE_SECONDS = 180
+#: A subscriber name has only the last characters of a backup's location, followed by a space and the backup's id.
+SUBSCRIBER_LOCATION_CHARS = 91
+#: A database of at least this size needs a pack if it has history of at least this age.
+MIN_UNPACKED_BYTES, MIN_UNPACKED_SECONDS = 1 << 30, 90 * 86_400
+
+
+def is_read_only_site(databases: Databases, *, follows: bool) -> bool:
+    """Return whether an operator has made the cluster a secondary or fenced site.
+
+    The default database decides, because a tenant can change the site role of its own database. `follows` is true
+    if the node has --follow, whose replicator may not have set the role yet.
+    """
+    role = databases.default.site_role
+    if role.tenant:
+        return False
+    if role.stopped:  # the default database alone may have moved to another cluster
+        return not any(each.last_tid != Z64 and not each.site_role.heard for each in databases.engines.values())
+    return bool(role.following) or (follows and not role.heard and databases.default.last_tid == Z64)
+
+
+def find_separate_jobs(
+    databases: Databases,
+    services: Mapping[int, StorageService],
+    own_pids: Collection[int],
+    backup: str,
+    now: float,
+) -> dict[str, float]:
+    """Return the jobs that an operator is running elsewhere, each with the time of its last success or 0.
+
+    A backup counts only if it saves every database to the location `backup`.
+    """
+    own = {(sanitize_text(socket.gethostname()), pid) for pid in own_pids}
+    sessions = {
+        number: [
+            each
+            for each in service.greeted_sessions()
+            if each.client.name in ("backup", "blobs offload", "pack")
+            and not each.caller.is_scoped
+            and _identify_process(each) not in own
+        ]
+        for number, service in services.items()
+    }
+    commands = {
+        each.client.name for some in sessions.values() for each in some if has_role(each.caller.roles, "operator")
+    }
+    found = {PACK: 0.0} if "pack" in commands else {}
+    if "blobs offload" in commands:
+        found[OFFLOAD] = databases.default.tier.cluster_state.complete / 1000
+    for session in sessions[0] if backup else ():
+        if session.subscription.rpartition(" ")[0] == backup[-SUBSCRIBER_LOCATION_CHARS:]:
+            process = _identify_process(session)
+            times = [_find_backup_time(databases.engines[n], some, process, now) for n, some in sessions.items()]
+            if all(times):
+                found[BACKUP] = min(times)
+    return found
+
+
+def _identify_process(session: ClientSession) -> tuple[str, int]:
+    return session.client.host, session.client.process
+
+
+def _find_backup_time(
+    engine: Engine, sessions: Collection[ClientSession], process: tuple[str, int], now: float
+) -> float:
+    """Return the time up to which `process` has backed up a database, or 0 if it has not reported recently."""
+    for session in sessions:
+        found = engine.subscriptions.by_name.get(session.subscription)
+        is_recent = found is not None and now - found.time / 1000 < MAX_BACKUP_SILENCE_SECONDS
+        if found is not None and is_recent and _identify_process(session) == process:
+            return found.complete / 1000
+    return 0.0
+
+
+def estimate_restore_bytes(databases: Databases) -> int:
+    """Estimate the disk space of a test restore, which holds the log and the data of one database at a time."""
+    return 2 * max(each.approximate_size()[0] + each.tier.total_bytes for each in databases.engines.values())
+
+
+def list_unpacked(databases: Databases, now: float) -> list[str]:
+    """Return the names of the large, writable databases that have old transactions after their last pack."""
+    names = []
+    for number, engine in databases.engines.items():
+        is_writable = not (engine.site_role.following or engine.site_role.stopped)
+        if is_writable and engine.approximate_size()[0] >= MIN_UNPACKED_BYTES:
+            oldest = next(engine.state.store.scan("transactions", next_tid(engine.pack.tid or Z64)), None)
+            if oldest is not None and oldest[0] < timestamp_tid(max(0.0, now - MIN_UNPACKED_SECONDS)):
+                names.append(databases.catalog.rows[number].name)
+    return names

@@ -1,0 +1,176 @@
+"""A node's upkeep options: their validation, their normal form, and the commands that they stand for."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftstorage.node.options import MIB, OptionError
+from raftstorage.proto.databases import check_name
+from raftstorage.proto.node_flags import NodeFlags
+from raftstorage.proto.retention import parse_retention
+from raftstorage.proto.stores.locations import absolute_location, has_credentials, parse_location
+from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
+from raftstorage.proto.util.extras import MissingExtra, require_extras
+from raftstorage.proto.util.text import parse_duration
+
+DAY_SECONDS = 86_400
+#: The interval of verifications and test restores on a node that has --backup.
+DEFAULT_CHECK_INTERVAL = "7d"
+#: A job needs this much memory just to start.
+MIN_MEMORY_BYTES = 128 * MIB
+
+#: The options on which all nodes should agree, by name and in normal form. Options that are off are omitted.
+Settings = Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class UpkeepOptions:
+    """The jobs that a node runs. By default there are none.
+
+    Attributes:
+        settings: The options of the jobs that run on the leader.
+        key_file: The key of an encrypted backup.
+        memory_bytes: The memory limit of each job.
+        follow: The source and options of `raftstorage follow`, or nothing if the node does not replicate.
+    """
+
+    settings: Settings = field(default_factory=dict)
+    key_file: Path | None = None
+    memory_bytes: int = NodeFlags.upkeep_memory_bytes
+    follow: tuple[str, ...] = ()
+
+    @classmethod
+    def from_flags(cls, flags: NodeFlags) -> UpkeepOptions:
+        """Validate the flags, and read the key file. Raises OptionError."""
+        _check_combination(flags)
+        settings = _normalize_settings(flags)
+        if flags.backup and flags.blob_store:
+            inner, outer = sorted((settings["backup"], _normalize_location(flags.blob_store)), reverse=True)
+            if f"{inner}/".startswith(f"{outer}/"):
+                raise OptionError(f"--backup and --blob-store overlap in {inner}: give each its own location")
+        follow = [flags.follow, *["--all"] * flags.follow_all]
+        follow += [f"--site-tls={flags.follow_tls}"] if flags.follow_tls else []
+        return cls(
+            settings, flags.backup_key_file, flags.upkeep_memory_bytes, tuple(follow) if flags.follow else ()
+        )
+
+    def build_command(self, job: str, address: str) -> list[str]:
+        """Return the arguments of `raftstorage` that run a configured job for the node at `address`."""
+        get, cluster = self.settings.get, f"--addresses={address}"
+        backup, blob_store = get("backup", ""), get("blob-store", "")
+        collect = [f"--collect-in={name}" for name in get("pack-collect", "").split()]
+        return {
+            BACKUP: ["backup", "make", backup, cluster, "--all", "--follow", "--require-existing"],
+            OFFLOAD: ["blobs", "offload", blob_store, cluster, f"--after={get('offload-after')}", "--follow"],
+            PACK: ["pack", cluster, f"--days={get('pack-days')}", "--scheduled", *collect],
+            PRUNE: ["backup", "prune", backup, f"--keep={get('backup-keep')}"],
+            VERIFY: ["verify", cluster, "--all"],
+            BACKUP_TRY: ["backup", "try", backup, cluster, "--all"],
+            FOLLOW: ["follow", *self.follow, cluster, f"--beside={address}"],
+        }[job]
+
+
+def _check_combination(flags: NodeFlags) -> None:
+    for option, value, required, required_value in (
+        ("--backup-keep", flags.backup_keep, "--backup", flags.backup),
+        ("--backup-try-every", flags.backup_try_every, "--backup", flags.backup),
+        ("--backup-key-file", flags.backup_key_file, "--backup or --follow", flags.backup or flags.follow),
+        ("--pack-collect", flags.pack_collect, "--pack-days", flags.pack_days),
+        ("--offload-after", flags.offload_after, "--blob-store", flags.blob_store),
+        ("--follow-all", flags.follow_all, "--follow", flags.follow),
+    ):
+        if value and not required_value:
+            raise OptionError(f"{option} has no effect by itself: add {required}")
+    if flags.upkeep_memory_bytes < MIN_MEMORY_BYTES:
+        raise OptionError(f"--upkeep-memory-bytes {flags.upkeep_memory_bytes} is too small: give at least 128M")
+    if flags.backup:
+        try:
+            require_extras("--backup", "backup")
+        except MissingExtra as error:
+            raise OptionError(str(error)) from None
+
+
+def _normalize_settings(flags: NodeFlags) -> Settings:
+    interval = DEFAULT_CHECK_INTERVAL if flags.backup else ""
+    options: dict[str, tuple[str, Callable[[str], str]]] = {
+        "backup": (flags.backup, _normalize_location),
+        "backup-keep": (flags.backup_keep, _normalize_retention),
+        "backup-key-file": (str(flags.backup_key_file or ""), _fingerprint_key),
+        "backup-try-every": (flags.backup_try_every or interval, _normalize_interval),
+        "blob-store": (flags.offload_after and flags.blob_store, _normalize_location),
+        "offload-after": (flags.offload_after, _normalize_days),
+        "pack-days": (flags.pack_days, _normalize_pack_days),
+        "pack-collect": (" ".join(flags.pack_collect or ()), _normalize_names),
+        "verify-every": (flags.verify_every or interval, _normalize_interval),
+        "upkeep-time": (flags.upkeep_time, _normalize_time),
+    }
+    settings = {}
+    for name, (text, normalize) in options.items():
+        try:
+            if value := text and normalize(text):
+                settings[name] = value
+        except ValueError as error:
+            raise OptionError(f"--{name}: {error}") from None
+    return settings if settings.keys() - {"upkeep-time", "backup-key-file"} else {}
+
+
+def _normalize_location(text: str) -> str:
+    if isinstance(parse_location(text), Path):
+        return str(Path(absolute_location(text)).resolve())
+    if has_credentials(text):  # the location appears in the status
+        raise ValueError("the URL must not contain a password or a query: use environment variables for those")
+    found = re.fullmatch(r"((?:s3|gs|az)://)/*([^/].*)", text)
+    if found is None:
+        raise ValueError(f"invalid location {text!r}: use a directory, s3://BUCKET/PREFIX, gs://... or az://...")
+    return found[1] + "/".join(filter(None, found[2].split("/")))
+
+
+def _normalize_retention(text: str) -> str:
+    rules = [f"{count}{unit}" for count, unit in zip(parse_retention(text), "dwmy", strict=True) if count]
+    return ",".join(rules) or "0d"
+
+
+def _fingerprint_key(path: str) -> str:
+    """Return a short hash of the key, by which nodes notice that their keys differ. Comments do not count."""
+    try:
+        lines = Path(path).read_bytes().splitlines()
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    key = b"".join(line.partition(b"#")[0].strip() for line in lines)
+    if not key:
+        raise ValueError(f"{path} contains no key")
+    return "key " + hashlib.sha256(b"raftstorage upkeep " + key).hexdigest()[:8]
+
+
+def _normalize_days(text: str) -> str:
+    return f"{parse_duration(text, 'd') / DAY_SECONDS:.10g}"
+
+
+def _normalize_pack_days(text: str) -> str:
+    if not parse_duration(text, "d"):
+        raise ValueError("0 would remove all history every day. To disable packs, remove the option")
+    return _normalize_days(text)
+
+
+def _normalize_interval(text: str) -> str:
+    days, rest = divmod(parse_duration(text, "d"), DAY_SECONDS)
+    if rest or days > 366:
+        raise ValueError(f"{text!r} is not a whole number of days up to 366: write 1d or 2w, or 0 for never")
+    return str(int(days)) if days else ""
+
+
+def _normalize_names(text: str) -> str:
+    names = set(text.replace(",", " ").split())
+    for name in names - {"*"}:
+        check_name(name)
+    return " ".join(sorted(names))
+
+
+def _normalize_time(text: str) -> str:
+    if not re.fullmatch(r"([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
+        raise ValueError(f"{text!r} is not a time of day: write it in UTC as HH:MM, such as 03:00")
+    return text.zfill(5)

@@ -1,0 +1,220 @@
+"""Decides which upkeep jobs run, and records their outcomes. Has no clock and does no I/O.
+
+A continuous job runs all the time. Heavy jobs start at the configured time of day, one at a time. A heavy job's
+next run follows from its last success, so any number of missed runs is made up by one run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from raftstorage.node.upkeep.options import DAY_SECONDS, Settings
+from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepSettings, UpkeepState
+from raftstorage.proto.node_flags import NodeFlags
+from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, IDLE_STATE, OFFLOAD, PACK, PRUNE, VERIFY
+
+HOUR_SECONDS = 3600
+#: The delay before a continuous job is restarted doubles up to this limit.
+MAX_RESTART_SECONDS = 15
+#: The delays before the retries of a heavy job. After these, it is tried once a day.
+RETRY_SECONDS = (60, 600, 3600)
+#: Nothing is deleted while a member's clock differs from the leader's by more than this.
+MAX_CLOCK_SKEW_SECONDS = 600
+
+RUNNING = "running"
+
+
+class JobKind(NamedTuple):
+    """The fixed properties of a job.
+
+    Attributes:
+        option: The option that enables the job.
+        is_continuous: The job runs until it is stopped.
+        has_interval: The value of `option` is the number of days between runs, which is otherwise 1.
+        location_option: The option that names the job's store. A new store starts a new record.
+        deletes_by: The options that decide what the job deletes. All members must agree on them.
+        follows_backup: If a backup is configured, the job waits for its first pass.
+        grace_seconds: How late a success may be before the job is overdue.
+    """
+
+    option: str
+    is_continuous: bool = False
+    has_interval: bool = False
+    location_option: str = ""
+    deletes_by: tuple[str, ...] = ()
+    follows_backup: bool = False
+    grace_seconds: float = 12 * HOUR_SECONDS
+
+
+#: Heavy jobs that are due together run in this order.
+JOBS = {
+    BACKUP: JobKind("backup", is_continuous=True, location_option="backup", grace_seconds=900),
+    OFFLOAD: JobKind(
+        "offload-after",
+        is_continuous=True,
+        location_option="blob-store",
+        deletes_by=("offload-after", "blob-store"),
+    ),
+    PACK: JobKind("pack-days", deletes_by=("pack-days", "pack-collect"), follows_backup=True),
+    PRUNE: JobKind(
+        "backup-keep", location_option="backup", deletes_by=("backup-keep", "backup"), follows_backup=True
+    ),
+    VERIFY: JobKind("verify-every", has_interval=True),
+    BACKUP_TRY: JobKind("backup-try-every", has_interval=True, location_option="backup", follows_backup=True),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """What the leader knows about the cluster at one moment.
+
+    Attributes:
+        now: The leader's clock, in Unix seconds.
+        members: The settings of every member, or None for a member that has not responded to this leader.
+        running: The jobs that run on this node.
+        separate: The jobs that an operator runs separately, each with the time of its last success or 0.
+        is_read_only: The cluster is a secondary or fenced site.
+        clock_skew: The largest difference between a member's clock and `now`, in seconds.
+    """
+
+    now: float
+    members: Mapping[int, Settings | None]
+    running: Collection[str] = ()
+    separate: Mapping[str, float] = field(default_factory=dict)
+    is_read_only: bool = False
+    clock_skew: float = 0.0
+
+
+def restart_delay(exits: int) -> float:
+    """Return the seconds to wait before restarting a continuous job that has exited `exits` times in a row."""
+    return min(MAX_RESTART_SECONDS, 1 << min(exits - 1, 8))
+
+
+class Schedule:
+    """The schedule during one leader's term. It has that leader's `settings`, and continues from `state`."""
+
+    def __init__(self, settings: Settings, state: UpkeepState) -> None:
+        self._settings = settings
+        self._members: dict[int, Settings] = {node: dict(each.options) for node, each in state.members.items()}
+        self._jobs = {job.name: job for job in state.jobs}
+        # Failed exits since each job's last pass. A new leader retries at once, because it may not have the fault.
+        self._exits: Counter[str] = Counter()
+        hours, minutes = settings.get("upkeep-time", NodeFlags.upkeep_time).split(":")
+        self._time_of_day = int(hours) * HOUR_SECONDS + int(minutes) * 60
+
+    @property
+    def state(self) -> UpkeepState:
+        """A copy of the state for the next leader. It is empty once no member has a job."""
+        members = {node: UpkeepSettings(options=each) for node, each in self._members.items()}
+        return UpkeepState(members=members, jobs=self._jobs.values()) if self._jobs else UpkeepState()
+
+    def plan(self, seen: Observation) -> set[str]:
+        """Update the state, and return the jobs that should be running. The caller stops all others."""
+        self._update_jobs(seen)
+        wanted: set[str] = set()
+        for name, job in self._jobs.items():
+            if seen.is_read_only:
+                job.state, job.next_run, job.deadline, job.failures = IDLE_STATE, 0, 0, 0
+                continue
+            if job.state == IDLE_STATE:
+                job.since, self._exits[name] = seen.now, 0
+            if seen.separate.get(name, 0.0) > max(job.last_success, job.since):
+                self.record_pass(name, seen.separate[name], "")
+            self._update_times(job, seen.now)
+            job.state = self._find_obstacle(job, seen, wanted) or RUNNING
+            if job.state == RUNNING:
+                wanted.add(name)
+            if job.state == RUNNING or name in seen.separate:
+                job.next_run = 0
+        return wanted
+
+    def record_pass(self, name: str, now: float, problem: str) -> None:
+        """Record that a job has been through all databases. That is a success unless there was a `problem`."""
+        job = self._jobs[name]
+        job.has_passed, self._exits[name] = True, 0
+        if problem:
+            self.record_failure(name, now, problem)
+        else:
+            job.last_success, job.failures = now, 0
+
+    def record_failure(self, name: str, now: float, error: str) -> None:
+        job = self._jobs[name]
+        job.last_failure, job.last_error = now, error
+        job.failures += 1
+
+    def record_exit(self, name: str, now: float, error: str) -> None:
+        """Record that a job has ended or could not start. `error` is empty if its exit status was 0."""
+        if error or JOBS[name].is_continuous:
+            self._exits[name] += 1
+            self.record_failure(name, now, error or "it exited unexpectedly")
+        else:
+            self.record_pass(name, now, "")
+
+    def _update_jobs(self, seen: Observation) -> None:
+        """Keep a record of each job that any member has, so that it becomes overdue under any leader."""
+        known = self._members | {node: each for node, each in seen.members.items() if each is not None}
+        self._members = {node: each for node, each in known.items() if node in seen.members}
+        previous, self._jobs = self._jobs, {}
+        for name, kind in JOBS.items():
+            if any(kind.option in each for each in self._members.values()):
+                job, location = previous.get(name), self._settings.get(kind.location_option, "")
+                if job is None or location not in ("", job.location):
+                    job = UpkeepJob(name=name, location=location, since=seen.now)
+                self._jobs[name] = job
+
+    def _update_times(self, job: UpkeepJob, now: float) -> None:
+        # A leader whose clock was far ahead must not postpone the job until that time.
+        for name in ("since", "last_success", "last_failure"):
+            if getattr(job, name) > now + MAX_CLOCK_SKEW_SECONDS:
+                setattr(job, name, now)
+        kind, exits = JOBS[job.name], self._exits[job.name]
+        if kind.is_continuous:
+            due = max(job.since, job.last_success)
+            job.next_run = job.last_failure + restart_delay(exits) if exits else 0
+        else:
+            settings = next(each for each in (self._settings, *self._members.values()) if kind.option in each)
+            days = int(settings[kind.option]) if kind.has_interval else 1
+            job.next_run = due = max(self._slot_after(job.since), self._slot_after(job.last_success, days))
+            if exits > len(RETRY_SECONDS):
+                job.next_run = self._slot_after(job.last_failure)
+            elif exits:
+                job.next_run = job.last_failure + RETRY_SECONDS[exits - 1]
+        job.deadline = due + kind.grace_seconds
+
+    def _slot_after(self, at: float, days: int = 1) -> float:
+        """Return the `days`-th occurrence of the configured time of day after the time `at`."""
+        return ((at - self._time_of_day) // DAY_SECONDS + days) * DAY_SECONDS + self._time_of_day
+
+    def _find_obstacle(self, job: UpkeepJob, seen: Observation, wanted: Collection[str]) -> str:
+        """Return the state of a job that must not run now, or "" if it should run."""
+        kind, is_running = JOBS[job.name], job.name in seen.running
+        if job.name in seen.separate and (kind.is_continuous or not is_running):
+            return "yields to a separate job"
+        if kind.option not in self._settings:
+            return "not configured on the leader"
+        if kind.deletes_by and (reason := self._find_disagreement(kind, seen)):
+            return reason
+        is_encrypted = any("backup-key-file" in each for each in self._members.values())
+        if job.name == BACKUP and is_encrypted and not (job.has_passed or "backup-key-file" in self._settings):
+            return "paused: the leader has no backup-key-file"
+        if is_running:
+            return ""
+        if seen.now < job.next_run:
+            return "waits to retry" if job.failures else "scheduled"
+        # A pack waits for a backup only in the databases to which the backup has subscribed.
+        if kind.follows_backup and BACKUP in self._jobs and not self._jobs[BACKUP].has_passed:
+            return "waits for the first backup"
+        heavy = [name for name in (*seen.running, *wanted) if not JOBS[name].is_continuous]
+        return f"waits for {heavy[0]}" if heavy and not kind.is_continuous else ""
+
+    def _find_disagreement(self, kind: JobKind, seen: Observation) -> str:
+        for node in seen.members:
+            if node not in self._members:
+                return f"paused: the settings of node {node} are unknown"
+            for option in kind.deletes_by:
+                if self._members[node].get(option) != self._settings.get(option):
+                    return f"paused: {option} differs on node {node}"
+        return "paused: the nodes' clocks differ" if seen.clock_skew > MAX_CLOCK_SKEW_SECONDS else ""

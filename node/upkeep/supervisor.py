@@ -1,0 +1,213 @@
+"""The supervisor: runs the upkeep schedule while its node is the leader, and the replicator at all times.
+
+Leadership only avoids duplicate work. A deposed leader's jobs may overlap with its successor's, which is safe for
+the same reasons as running the commands twice by hand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.raft.types import NotLeader
+from raftstorage.node.replica.driver import Driver, LeadershipLost
+from raftstorage.node.service.storage import StorageService
+from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_unpacked
+from raftstorage.node.upkeep.members import MemberPoller
+from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.node.upkeep.runner import JobRunner
+from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
+from raftstorage.proto import UPKEEP_LEVEL
+from raftstorage.proto.admin_pb2 import UpkeepSettings, UpkeepState, UpkeepStatus
+from raftstorage.proto.storage_pb2 import CatalogCommand, Command
+from raftstorage.proto.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
+
+log = logging.getLogger(__name__)
+
+#: How often the jobs and the schedule are checked.
+TICK_SECONDS = 0.5
+#: The passes of continuous jobs are written to the log only this often. Other changes are written at once.
+SAVE_INTERVAL_SECONDS = 60.0
+#: The pause after an unexpected error in the supervisor itself.
+ERROR_PAUSE_SECONDS = 15.0
+
+
+@dataclass
+class _Term:
+    """What the supervisor keeps during one term as the leader. `saved` is the state that it proposed last."""
+
+    number: int
+    schedule: Schedule
+    members: MemberPoller
+    polling: asyncio.Task[None]
+    saved: UpkeepState
+    saved_at: float = 0.0
+
+
+class Supervisor:
+    """Connects the schedule to the Raft driver and the job processes. Use it from the event loop."""
+
+    def __init__(
+        self,
+        options: UpkeepOptions,
+        driver: Driver,
+        cluster_id: str,
+        services: Mapping[int, StorageService],
+        runner: JobRunner,
+    ) -> None:
+        self.runner = runner
+        self._options = options
+        self._driver = driver
+        self._cluster_id = cluster_id
+        self._services = services
+        self._term: _Term | None = None
+        self._follow_error = ""
+        self._follow_exits = 0
+        self._follow_restart_at = 0.0
+
+    def read_state(self) -> UpkeepState:
+        """Return the state that is recorded in the log. Thread-safe."""
+        return UpkeepState.FromString(self._driver.databases.catalog.upkeep)
+
+    def status(self) -> UpkeepStatus:
+        return UpkeepStatus(
+            settings=UpkeepSettings(options=self._options.settings),
+            state=self.read_state() if self._term is None else self._term.schedule.state,
+            unpacked=list_unpacked(self._driver.databases, time.time()),
+        )
+
+    def problem(self) -> str:
+        """Return this node's problem with its replicator, or ""."""
+        error = self._follow_error
+        return error and format_problem(f"the replicator has ended ({error})", "check the node's log")
+
+    async def run(self) -> None:
+        """Supervise until cancelled. No error in here may stop the node."""
+        try:
+            await self.runner.remove_scratch()
+            while True:
+                try:
+                    await self._tick()
+                except Exception:
+                    log.exception("the upkeep supervisor failed, and will start again")
+                    self._end_term()
+                    await asyncio.sleep(ERROR_PAUSE_SECONDS)
+                has_work = self._options.settings or self._options.follow or self._term
+                with suppress(TimeoutError):
+                    await self._driver.wait_for_role_change(TICK_SECONDS if has_work else None)
+        except LeadershipLost:  # the driver has stopped
+            pass
+        finally:
+            self._end_term()
+            await self.runner.close()
+
+    async def _tick(self) -> None:
+        for name, error in (await self.runner.reap()).items():
+            self._record_exit(name, error)
+        if self._options.follow and time.monotonic() >= self._follow_restart_at:
+            self._ensure_running(FOLLOW)
+        driver = self._driver
+        # A leader without options keeps the other members' records current, and removes them in the end.
+        is_wanted = (
+            driver.is_ready_leader
+            and driver.membership.level >= UPKEEP_LEVEL
+            and bool(self._options.settings or driver.databases.catalog.upkeep)
+        )
+        if self._term is not None and not (is_wanted and self._term.number == driver.term):
+            self._end_term()
+        if is_wanted:
+            self._term = term = self._term or self._begin_term()
+            if term.polling.done():
+                term.polling.result()  # raises its error
+            if term.members.has_polled:
+                self._apply_schedule(term)
+                self._save_state(term)
+
+    def _begin_term(self) -> _Term:
+        members = MemberPoller(self._cluster_id, self._list_other_members)
+        schedule = Schedule(self._options.settings, self.read_state())
+        return _Term(self._driver.term, schedule, members, asyncio.create_task(members.run()), self.read_state())
+
+    def _end_term(self) -> None:
+        if self._term is not None:
+            self._term.polling.cancel()
+        self._term = None
+        self._cancel_all_except(set())
+
+    def _list_other_members(self) -> dict[int, str]:
+        driver = self._driver
+        return {each.node_id: each.address for each in driver.membership.members if each.node_id != driver.node_id}
+
+    def _apply_schedule(self, term: _Term) -> None:
+        now, settings, databases = time.time(), self._options.settings, self._driver.databases
+        members = {node: term.members.settings.get(node) for node in self._list_other_members()}
+        processes = self.runner.processes
+        pids = [each.pid for each in processes.values()]
+        seen = Observation(
+            now,
+            members | {self._driver.node_id: settings},
+            running=[name for name, each in processes.items() if name in JOBS and not each.is_cancelled],
+            separate=find_separate_jobs(databases, self._services, pids, settings.get("backup", ""), now),
+            is_read_only=is_read_only_site(databases, follows=bool(self._options.follow)),
+            clock_skew=term.members.measure_clock_skew(),
+        )
+        wanted = term.schedule.plan(seen)
+        self._cancel_all_except(wanted)
+        for name in sorted(wanted):
+            self._ensure_running(name)
+
+    def _cancel_all_except(self, wanted: set[str]) -> None:
+        for name, process in self.runner.processes.items():
+            if name not in {FOLLOW, *wanted} and not process.is_cancelled:
+                log.info("stopping a job", extra={"job": name})
+                process.cancel()
+
+    def _ensure_running(self, name: str) -> None:
+        if name not in self.runner.processes and (
+            error := self.runner.start(name, partial(self._on_report, name))
+        ):
+            self._record_exit(name, error)
+
+    def _on_report(self, name: str, kind: str, text: str) -> None:
+        if name == FOLLOW:
+            self._follow_error, self._follow_exits = "", 0
+        elif self._term is not None and JOBS[name].is_continuous:
+            if kind == PASS_REPORT:
+                self._term.schedule.record_pass(name, time.time(), text)
+            elif kind == ERROR_REPORT:
+                self._term.schedule.record_failure(name, time.time(), text)
+
+    def _record_exit(self, name: str, error: str) -> None:
+        if error:
+            log.warning("a job failed: %s", error, extra={"job": name})
+        else:
+            log.info("a job finished", extra={"job": name})
+        if name == FOLLOW:
+            self._follow_error, self._follow_exits = error, self._follow_exits + 1
+            self._follow_restart_at = time.monotonic() + restart_delay(self._follow_exits)
+        elif self._term is not None:
+            self._term.schedule.record_exit(name, time.time(), error)
+
+    def _save_state(self, term: _Term) -> None:
+        state, now = term.schedule.state, time.monotonic()
+        is_due = state != term.saved and now - term.saved_at >= SAVE_INTERVAL_SECONDS
+        if is_due or _summarize(state) != _summarize(term.saved):
+            command = Command(catalog=CatalogCommand(upkeep=state.SerializeToString()))
+            with suppress(NotLeader):  # leadership is being transferred
+                self._driver.propose(command.SerializeToString())
+                term.saved, term.saved_at = state, now
+
+
+def _summarize(state: UpkeepState) -> object:
+    """Return the parts of the state that do not change with every pass of a continuous job."""
+    now = time.time()
+    return dict(state.members), [
+        (job.name, job.state, job.since, job.next_run, job.has_passed, bool(job.failures), job.deadline < now)
+        for job in state.jobs
+    ]

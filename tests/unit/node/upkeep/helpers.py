@@ -1,0 +1,10 @@
+"""Builds upkeep options as a node does."""
+
+from pathlib import Path
+
+from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.proto.node_flags import NodeFlags
+
+
+def upkeep(**flags):
+    return UpkeepOptions.from_flags(NodeFlags(Path("unused"), **flags))

@@ -1,0 +1,205 @@
+"""The upkeep schedule, on a simulated clock and with mock jobs."""
+
+import random
+from calendar import monthrange
+from collections import defaultdict
+from datetime import UTC, datetime
+
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.stores import DirectoryStore
+from raftstorage.node.diagnostics.upkeep import is_overdue
+from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule
+from raftstorage.ops.backups.prune import prune
+from raftstorage.ops.backups.writer import back_up
+from raftstorage.proto.admin_pb2 import UpkeepState
+from raftstorage.proto.retention import parse_retention
+
+from tests.unit.node.upkeep.helpers import upkeep
+from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
+
+HOUR = 3600
+START = datetime(2025, 1, 1, tzinfo=UTC).timestamp()
+SETTINGS = upkeep(
+    backup="/b", backup_keep="7d,4w,12m", pack_days="7", blob_store="/s", offload_after="1d"
+).settings
+
+
+class MockCluster:
+    """Three members whose jobs take one step. `errors` has the jobs that fail, and `runs` the start times."""
+
+    def __init__(self, settings=SETTINGS):
+        self.now, self.members = START, dict.fromkeys((1, 2, 3), settings)
+        self.schedule = Schedule(settings, UpkeepState())
+        self.running, self.errors, self.runs = set(), {}, defaultdict(list)
+
+    def elect(self, node=1):
+        state = UpkeepState.FromString(self.schedule.state.SerializeToString())
+        self.schedule, self.running = Schedule(self.members[node], state), set()
+
+    def step(self, seconds=HOUR, **seen):
+        """Advance the clock, and return the jobs that have done their work."""
+        self.now += seconds
+        done = set(self.running)
+        for name in done:
+            self.runs[name].append(self.now - seconds)
+            if JOBS[name].is_continuous and name not in self.errors:
+                self.schedule.record_pass(name, self.now, "")
+            else:
+                self.schedule.record_exit(name, self.now, self.errors.get(name, ""))
+                self.running.remove(name)
+        self.running = self.schedule.plan(Observation(self.now, self.members, self.running, **seen))
+        assert sum(not JOBS[name].is_continuous for name in self.running) <= 1
+        return done
+
+    def run_day(self, **seen):
+        return set().union(*(self.step(**seen) for _ in range(24)))
+
+    def overdue(self):
+        return {job.name for job in self.schedule.state.jobs if is_overdue(job, self.now)}
+
+    def days(self, name):
+        return [(at - START) // DAY for at in self.runs[name]]
+
+
+def test_a_year_with_leader_changes_and_an_outage(seed):
+    cluster, chance = MockCluster(), random.Random(seed)
+    while cluster.now < START + 365 * DAY:
+        if cluster.now == START + 100 * DAY:
+            cluster.now += 20.5 * DAY
+            cluster.elect()
+        elif chance.random() < 0.02:
+            cluster.elect(chance.choice((1, 2, 3)))
+        cluster.step()
+        if not 120 <= (cluster.now - START) / DAY < 121:
+            assert cluster.overdue() <= {"backup"}  # a step is longer than the backup's grace period
+    assert cluster.days("pack") == cluster.days("prune") == [*range(100), *range(120, 365)]
+    assert cluster.days("verify") == cluster.days("backup-try") == [*range(0, 100, 7), *range(120, 365, 7)]
+    hours = sorted(at % DAY / HOUR for at in cluster.runs["pack"])
+    assert hours[0] == hours[len(hours) * 9 // 10] == 3
+
+
+@pytest.mark.parametrize("days", [40, pytest.param(365, marks=pytest.mark.thorough)])
+def test_scheduled_packs_and_prunes_keep_what_retention_promises(tmp_path, monkeypatch, days):
+    """The schedule drives a real database and backup, with one commit each day until the end of 2025."""
+    cluster, clock, backup = MockCluster(), SimulatedTime(monkeypatch, "2025-01-01"), tmp_path / "backup"
+    cluster.now += (365 - days) * DAY
+    clock.set(cluster.now)
+    archive = Archive(DirectoryStore(backup))
+    with open_database(f"embedded:{tmp_path}/data") as db:
+        while cluster.now < START + 365 * DAY:
+            done = cluster.step()
+            clock.set(cluster.now)
+            if cluster.now % DAY == 2 * HOUR:
+                with db.transaction() as connection:
+                    connection.root["day"] = clock.today()
+                back_up(archive, db.storage.cluster)
+            if "pack" in done:
+                db.pack(days=float(SETTINGS["pack-days"]))
+            if "prune" in done:
+                prune(archive, parse_retention(SETTINGS["backup-keep"]))
+                clock.date_files(backup)
+        assert len(db.storage.history(bytes(8), 100)) == 8
+    month_ends = [f"{month:02}-{monthrange(2025, month)[1]}" for month in range(1, 12)]
+    older = [*month_ends[-(days // 31) :], "12-07", "12-14", "12-21"]
+    for day in [*older, *(f"12-{number}" for number in range(24, 31))]:
+        with open_database(f"backup:{backup}?at=2025-{day}T12:00Z") as db, db.connect() as connection:
+            assert connection.root["day"] == f"2025-{day}"
+    assert len(list(archive.spans())) == len(older) + 1
+
+
+def test_nothing_heavy_runs_before_the_time_of_day():
+    cluster = MockCluster(SETTINGS | {"upkeep-time": "22:00"})
+    cluster.run_day()
+    assert cluster.runs["pack"] == [START + 22 * HOUR]
+
+
+def test_a_failing_job_is_retried_three_times_and_then_daily():
+    cluster = MockCluster(upkeep(pack_days="7").settings)
+    cluster.errors["pack"] = "refused"
+    for _ in range(2 * 24 * 60):
+        cluster.step(60)
+    assert [(at - START) / 60 - 180 for at in cluster.runs["pack"]] == [0, 2, 13, 74, 24 * 60]
+    assert cluster.overdue() == {"pack"}
+    cluster.errors.clear()
+    cluster.elect()
+    cluster.step(1), cluster.step(1)
+    assert not cluster.overdue() and cluster.schedule.state.jobs[0].last_error == "refused"
+
+
+def test_a_crashing_backup_is_restarted_with_a_delay_and_holds_back_the_first_pack():
+    cluster = MockCluster()
+    cluster.errors["backup"] = "no credentials"
+    for _ in range(60):
+        cluster.step(1)
+    assert [at - START for at in cluster.runs["backup"]] == [1, 3, 6, 11, 20, 36, 52]
+    assert cluster.run_day() == {"backup", "offload", "verify"}
+    cluster.schedule.record_pass("backup", cluster.now, "the database of one tenant failed")
+    assert "pack" in cluster.run_day()
+
+
+@pytest.mark.parametrize(
+    ("option", "job"),
+    [("pack-days", "pack"), ("pack-collect", "pack"), ("backup-keep", "prune"), ("blob-store", "offload")],
+)
+def test_nothing_is_deleted_under_an_option_that_differs_on_a_node_that_is_down(option, job):
+    cluster = MockCluster()
+    cluster.members[3] = SETTINGS | {option: "30"}
+    cluster.step()
+    cluster.members[3] = None
+    cluster.elect(2)
+    assert cluster.run_day() == JOBS.keys() - {job} and cluster.overdue() == {job}
+    del cluster.members[3]
+    assert job in cluster.run_day()
+
+
+def test_a_node_that_is_down_blocks_deletions_only_if_its_settings_are_unknown():
+    cluster = MockCluster()
+    cluster.members[3] = None
+    assert cluster.run_day() == {"backup", "verify", "backup-try"}
+    cluster.members[3] = SETTINGS
+    cluster.step()
+    cluster.members[3] = None
+    cluster.elect(2)
+    assert cluster.run_day() >= {"pack", "prune", "offload"}
+
+
+def test_a_leader_without_the_key_starts_no_plain_backup():
+    cluster = MockCluster()
+    cluster.members[3] = SETTINGS | {"backup-key-file": "key 1234"}
+    assert "backup" not in cluster.run_day()
+
+
+def test_jobs_become_overdue_under_a_leader_without_options_and_end_with_the_last_option():
+    cluster = MockCluster()
+    cluster.run_day()
+    cluster.members[1] = {}
+    cluster.elect(1)
+    assert not cluster.run_day() and cluster.overdue() == {"backup", "offload", "pack", "prune"}
+    cluster.members |= {2: {}, 3: {}}
+    cluster.step()
+    assert cluster.schedule.state == UpkeepState()
+
+
+def test_jobs_idle_on_a_read_only_site_and_start_after_a_promotion():
+    cluster = MockCluster()
+    assert not cluster.run_day(is_read_only=True) and not cluster.overdue()
+    cluster.step()
+    assert cluster.running == {"backup", "offload"} and not cluster.overdue()
+    assert cluster.run_day() == JOBS.keys()
+
+
+def test_a_separate_job_replaces_the_nodes_job_and_counts_for_its_health():
+    cluster = MockCluster()
+    for _ in range(24):
+        cluster.step(separate={"backup": cluster.now + HOUR, "offload": 0.0})
+    assert cluster.runs.keys() == JOBS.keys() - {"backup", "offload"} and cluster.overdue() == {"offload"}
+
+
+def test_a_clock_that_is_a_year_ahead_deletes_nothing_and_postpones_nothing_for_long():
+    cluster = MockCluster(SETTINGS | {"verify-every": "1"})
+    cluster.now += 365 * DAY
+    assert cluster.run_day(clock_skew=365 * DAY) == {"backup", "verify", "backup-try"}
+    cluster.now = START
+    assert cluster.run_day() >= {"pack", "prune", "verify"}

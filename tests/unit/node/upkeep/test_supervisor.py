@@ -1,0 +1,240 @@
+"""The supervisor on in-process nodes with TLS."""
+
+import json
+import os
+import sys
+import time
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+from raftstorage.client.backup.keys import create_key_file
+from raftstorage.client.cluster import admin
+from raftstorage.node.diagnostics.findings import assess_health, diagnose
+from raftstorage.node.diagnostics.status import NodeStatus
+from raftstorage.node.diagnostics.upkeep import list_notices
+from raftstorage.node.node import Node
+from raftstorage.node.service.cluster_monitor import REQUEST
+from raftstorage.node.upkeep import facts, members, runner, supervisor
+from raftstorage.node.upkeep.schedule import JOBS, Schedule
+from raftstorage.ops.cli import app
+from raftstorage.ops.commands import pack
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
+from typer.testing import CliRunner
+from ZODB.blob import Blob
+
+from tests.support import in_process
+from tests.support.certificates import Authority
+from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.upkeep.helpers import upkeep
+
+#: A mock job. It reports one pass, and then keeps running if it is continuous.
+MOCK_JOB = """
+import os, signal, sys
+os.write(int(os.environ["RAFTSTORAGE_JOB_REPORT_FD"]), b"pass \\n")
+if {"--follow", "follow"} & set(sys.argv):
+    signal.pause()
+"""
+
+
+class Site(ExitStack):
+    def __init__(self, directory, monkeypatch, wait_for):
+        super().__init__()
+        self.directory, self.monkeypatch, self.authority = directory, monkeypatch, Authority()
+        self.wait_for = lambda condition: wait_for(condition, "the supervisor", in_process.SECONDS)
+
+    def issue(self, role):
+        return self.authority.issue(self.directory / os.urandom(4).hex(), role)
+
+    def configure(self, **flags):
+        """Set the options of the nodes that start from now on."""
+        self.monkeypatch.setattr(in_process, "Node", partial(Node, upkeep=upkeep(**flags)))
+
+    def start(self, count=1, mock_jobs=True, **flags):
+        if mock_jobs:
+            self.monkeypatch.setattr(runner, "COMMAND", (sys.executable, "-Sc", MOCK_JOB))
+        self.configure(**flags)
+        options = {"tls": self.issue("peer"), "blob_store": flags.get("blob_store", ""), "disk_reserve_bytes": 1}
+        self.nodes = self.enter_context(start_nodes(self.directory, count, election_ticks=50, **options))
+        self.monkeypatch.setenv(TLS_VARIABLE, str(self.issue("operator")))
+        self.hosting = self.enter_context(Hosting(self.nodes, client_access()))
+        self.hosting.catalog.create(["shop"])
+        return self.hosting
+
+    def make_heavy_jobs_due(self):
+        """Replace the calendar with a mock in which the time of day comes once, now."""
+        now = time.time()
+        self.monkeypatch.setattr(Schedule, "_slot_after", lambda _, at, days=1: now if at < now else now + 86_400)
+
+    @property
+    def leader(self):
+        return self.nodes.nodes[self.nodes.wait_for_leader()]
+
+    @property
+    def processes(self):
+        return dict(self.leader._supervisor.runner.processes)
+
+    def jobs(self, field):
+        return {job.name: getattr(job, field) for job in self.leader._supervisor.read_state().jobs}
+
+    def statuses(self):
+        return [NodeStatus("", self.hosting.admin(None, node).Status(REQUEST)) for node in self.nodes.nodes]
+
+    def command(self, *words):
+        result = CliRunner().invoke(app, [*words, "--addresses", self.nodes.addresses])
+        assert result.exit_code == 0, result.output
+        return result
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch, wait_for):
+    monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.05)
+    monkeypatch.setattr(members, "POLL_INTERVAL_SECONDS", 0.5)
+    with Site(tmp_path, monkeypatch, wait_for) as site:
+        yield site
+
+
+def fence(storage):
+    admin.set_site_role(storage.cluster, pb.Stand(stop=pb.Stop(site="127.0.0.1:1", takeover=os.urandom(16))))
+
+
+def test_all_real_jobs_succeed(site, tmp_path):
+    create_key_file(tmp_path / "key")
+    hosting = site.start(
+        mock_jobs=False, backup=f"{tmp_path}/backup", backup_keep="7d", pack_days="1ms",
+        blob_store=f"{tmp_path}/store", offload_after="0", backup_key_file=tmp_path / "key",
+    )  # fmt: skip
+    write(hosting.database("shop", blob_dir=tmp_path / "blobs"), blob=Blob(bytes(100_000)))
+    engine = site.leader.driver.databases.engines[1]
+    site.wait_for(lambda: [each.tid for each in engine.subscriptions.by_name.values()] == [engine.last_tid])
+    site.wait_for(lambda: engine.tier.blobs)
+    site.make_heavy_jobs_due()
+    site.wait_for(lambda: all(site.jobs("last_success").values()) or any(site.jobs("last_error").values()))
+    assert site.jobs("last_error") == dict.fromkeys(JOBS, "")
+    status = json.loads(site.command("status", "--strict", "--json").stdout)
+    assert [job["name"] for job in status["jobs"]] == list(JOBS) and not status["notices"]
+    assert engine.pack.tid and not engine.pack.collect and status["databases"][1]["copies"][0]["tried"]
+    assert "last success" in site.command("status").stdout
+    assert "encrypted" in CliRunner().invoke(app, ["backup", "list", f"{tmp_path}/backup"]).output
+    sample = site.leader.metrics.registry.get_sample_value
+    assert sample("raftstorage_upkeep_next_run_timestamp_seconds", {"task": "pack"}) > time.time()
+
+
+def test_the_schedule_and_the_settings_survive_leader_changes_and_restarts(site):
+    site.start(3, backup="/secret", pack_days="7")
+    site.wait_for(lambda: site.jobs("last_success").get("backup"))
+    site.make_heavy_jobs_due()
+    site.wait_for(lambda: all(site.jobs("last_success").values()))
+    packed, first, job = site.jobs("last_success")["pack"], site.nodes.wait_for_leader(), site.processes["backup"]
+    site.nodes.stop(first)
+    assert job.poll() == "it was stopped"
+    site.wait_for(lambda: "backup" in site.processes)
+    assert site.jobs("state")["pack"] == "scheduled"
+
+    site.configure(backup="/secret-too", pack_days="30")
+    site.nodes.start(first)
+    site.wait_for(lambda: "differs" in site.jobs("state")["pack"])
+    site.wait_for(lambda: assess_health(site.statuses()) == "healthy")
+    console = site.leader._watcher.document()
+    assert b"options differ" in console and b"secret" not in console
+    others = {1, 2, 3} - {first}
+    for node in (first, *others):
+        site.nodes.stop(node)
+    site.configure(backup="/secret", pack_days="7")
+    for node in others:
+        site.nodes.start(node)
+    site.wait_for(lambda: "backup" in site.processes)
+    assert site.jobs("last_success")["pack"] == packed
+    assert f"30 on node {first}" in str(diagnose(site.statuses()))
+
+
+def test_only_an_operator_can_make_the_jobs_yield_or_idle(site, tmp_path):
+    hosting = site.start(backup="/backup", blob_store=f"{tmp_path}/store", offload_after="1d")
+
+    def act_as_jobs(role, location="/backup", databases=("1", "shop")):
+        for name in databases:
+            cluster = hosting.storage(name, name="backup", tls=site.issue(role.format(name))).cluster
+            admin.subscribe(cluster, f"{location} 12345678", bytes(8))
+        storage = hosting.storage(name="blobs offload", tls=site.issue(role.format("1")))
+        return storage, site.nodes.call(lambda: set(find_separate(time.time())))
+
+    databases = site.leader.driver.databases
+    find_separate = partial(facts.find_separate_jobs, databases, site.leader._storage.services, (), "/backup")
+    tenant, separate = act_as_jobs("writer/{}")
+    fence(tenant)
+    assert not separate and not facts.is_read_only_site(databases, follows=False)
+    assert not hosting.admin(client_access(site.issue("writer/shop"))).Status(REQUEST).HasField("upkeep")
+    promote = partial(admin.set_site_role, hosting.storage().cluster, pb.Stand(open=pb.Open()))
+    promote()
+
+    site.wait_for(lambda: len(site.processes) >= 2)
+    fence(hosting.storage())
+    site.wait_for(lambda: not site.processes)
+    promote()
+    site.wait_for(lambda: len(site.processes) >= 2)
+
+    assert not act_as_jobs("reader", "/elsewhere", ["1"])[1]
+    assert not act_as_jobs("reader", "/backup", ["1"])[1]
+    assert act_as_jobs("operator")[1] == {"backup", "offload"}
+    site.wait_for(lambda: not site.processes)
+    hosting.close()
+    site.wait_for(lambda: len(site.processes) >= 2)
+
+
+def test_the_replicator_is_restarted_and_other_jobs_wait_for_it(site):
+    site.start(follow="127.0.0.1:1", backup="/backup")
+    site.wait_for(lambda: "idle" in site.jobs("state").get("backup", ""))
+    (first,) = site.processes.values()
+    first.kill("a test killed it")
+    site.wait_for(lambda: site.processes.get("follow", first) is not first)
+
+
+def test_an_overdue_job_degrades_the_cluster(site):
+    site.start(pack_days="7")
+    site.wait_for(lambda: site.jobs("state"))
+    (status,) = site.statuses()
+    assert assess_health([status]) == "healthy"
+    status.reply.upkeep.state.jobs[0].deadline = status.reply.clock - 1
+    assert assess_health([status]) == "degraded" and "the pack job is overdue" in str(diagnose([status]))
+
+
+def test_a_node_without_options_runs_and_records_nothing_but_gives_notices(site, monkeypatch):
+    write(site.start().database("shop"), value=1)
+    shown = site.command("status", "--strict").stdout
+    assert "notice: there is no backup of this cluster" in shown and "all is well" not in shown
+    monkeypatch.setattr(facts, "MIN_UNPACKED_BYTES", 1)
+    monkeypatch.setattr(facts, "MIN_UNPACKED_SECONDS", 0)
+    assert "old history of the database shop" in list_notices(site.statuses())[1]
+    site.command("pack", "--all")
+    assert len(list_notices(site.statuses())) == 1
+    assert not site.processes and not site.leader.driver.databases.catalog.upkeep
+
+
+def test_a_scheduled_pack_collects_only_where_that_is_safe(site):
+    hosting = site.start()
+    hosting.catalog.create(["marked", "moved"])
+    databases = {name: hosting.database(name) for name in ("1", "shop", "marked")}
+    fence(hosting.database("moved").storage)
+    CliRunner().invoke(app, ["keep-garbage", f"{hosting.addresses}/marked"])
+
+    def collected(*names):
+        for db in databases.values():
+            write(db, value=os.urandom(4))
+        result = site.command("pack", "--days=0", "--scheduled", "--json", *(f"--collect-in={n}" for n in names))
+        return {name for name, each in json.loads(result.stdout)["databases"].items() if each.get("collect")}
+
+    assert (collected(), collected("shop", "marked"), collected("*")) == (set(), {"shop"}, {"1", "shop"})
+    for name in ("shop", "marked", "moved"):
+        databases.pop(name, None)
+        hosting.catalog.drop(name, force=True)
+    assert collected() == {"1"}
+
+
+def test_pack_warns_on_a_terminal_before_it_removes_all_history(site, monkeypatch):
+    site.start().database()
+    assert "ALL history" not in site.command("pack").output
+    monkeypatch.setattr(pack, "_is_interactive", lambda: True)
+    monkeypatch.setattr(pack, "WARNING_SECONDS", 0)
+    assert "ALL history" in site.command("pack").output
+    assert "ALL history" not in site.command("pack", "--days=0").output + site.command("pack", "--dry-run").output
