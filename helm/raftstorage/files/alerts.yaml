@@ -298,6 +298,31 @@ groups:
           summary: The blob store of {{ $labels.job }} is halted, because two clusters have used it.
           runbook: docs/operations/alerts.md#raftstorageblobstorehalted
 
+      - alert: RaftStorageUpkeepOverdue
+        # Use the minimum, because a lagging node may not know about the latest success.
+        expr: min by (namespace, job, task) (raftstorage_upkeep_overdue) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} is overdue.
+          runbook: docs/operations/alerts.md#raftstorageupkeepoverdue
+
+      - alert: RaftStorageUpkeepFails
+        expr: min by (namespace, job, task) (raftstorage_upkeep_failures) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} keeps failing.
+          runbook: docs/operations/alerts.md#raftstorageupkeepfails
+
+      - alert: RaftStorageUpkeepOptionsDiffer
+        expr: max by (namespace, job) (raftstorage_upkeep_settings_differ) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The nodes of {{ $labels.job }} have different upkeep options.
+          runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
+
       - alert: RaftStorageSnapshotsFail
         expr: sum by (namespace, job, instance) (increase(raftstorage_node_snapshot_failures_total[1h])) > 5
         labels: {severity: warning}

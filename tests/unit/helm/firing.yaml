@@ -434,3 +434,37 @@ tests:
             exp_annotations:
               summary: The blob store of objects is halted, because two clusters have used it.
               runbook: docs/operations/alerts.md#raftstorageblobstorehalted
+
+  - name: upkeep jobs
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="backup"}', values: 1x90}
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="pack"}', values: 1x90}
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="b", task="pack"}', values: 0x90}
+      - {series: 'raftstorage_upkeep_failures{job="objects", instance="a", task="backup"}', values: 2x90}
+      - {series: 'raftstorage_upkeep_settings_differ{job="objects", instance="a"}', values: 1x90}
+    alert_rule_test:
+      - {alertname: RaftStorageUpkeepOverdue, eval_time: 3m, exp_alerts: []}
+      - alertname: RaftStorageUpkeepOverdue
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, task: backup}
+            exp_annotations:
+              summary: The backup job of objects is overdue.
+              runbook: docs/operations/alerts.md#raftstorageupkeepoverdue
+      - {alertname: RaftStorageUpkeepFails, eval_time: 20m, exp_alerts: []}
+      - alertname: RaftStorageUpkeepFails
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, task: backup}
+            exp_annotations:
+              summary: The backup job of objects keeps failing.
+              runbook: docs/operations/alerts.md#raftstorageupkeepfails
+      - {alertname: RaftStorageUpkeepOptionsDiffer, eval_time: 50m, exp_alerts: []}
+      - alertname: RaftStorageUpkeepOptionsDiffer
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects}
+            exp_annotations:
+              summary: The nodes of objects have different upkeep options.
+              runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
