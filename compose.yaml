@@ -1,5 +1,5 @@
 # A three-node cluster on one machine, for evaluation and development. It has no TLS, and losing the machine loses
-# all three nodes.
+# all three nodes and their backup.
 #
 #     docker compose up --build --wait
 #     docker compose exec node-1 raftstorage status
@@ -16,6 +16,10 @@ x-node: &node
   environment:
     # The default database of the commands that you run in a container.
     RAFTSTORAGE_URI: raftstorage://node-1:7441,node-2:7441,node-3:7441
+    # The leader backs up continuously to a shared volume. Every day, it removes history older than a week.
+    RAFTSTORAGE_NODE_BACKUP: /backup
+    RAFTSTORAGE_NODE_BACKUP_KEEP: 7d,4w,12m
+    RAFTSTORAGE_NODE_PACK_DAYS: "7"
   healthcheck:
     # A node is healthy once it has caught up with the cluster.
     test:
@@ -44,7 +48,7 @@ services:
       --id=1 --dir=/data/node --listen=0.0.0.0:7441 --metrics=0.0.0.0:9441 --insecure --rejoin
       --member=1=node-1:7441 --member=2=node-2:7441 --member=3=node-3:7441
     ports: ["127.0.0.1:9441:9441"]
-    volumes: ["node-1:/data"]
+    volumes: ["node-1:/data", "backup:/backup"]
 
   node-2:
     <<: *node
@@ -52,7 +56,7 @@ services:
       --id=2 --dir=/data/node --listen=0.0.0.0:7441 --metrics=0.0.0.0:9441 --insecure --rejoin
       --member=1=node-1:7441 --member=2=node-2:7441 --member=3=node-3:7441
     ports: ["127.0.0.1:9442:9441"]
-    volumes: ["node-2:/data"]
+    volumes: ["node-2:/data", "backup:/backup"]
 
   node-3:
     <<: *node
@@ -60,9 +64,10 @@ services:
       --id=3 --dir=/data/node --listen=0.0.0.0:7441 --metrics=0.0.0.0:9441 --insecure --rejoin
       --member=1=node-1:7441 --member=2=node-2:7441 --member=3=node-3:7441
     ports: ["127.0.0.1:9443:9441"]
-    volumes: ["node-3:/data"]
+    volumes: ["node-3:/data", "backup:/backup"]
 
 volumes:
+  backup:
   node-1:
   node-2:
   node-3:

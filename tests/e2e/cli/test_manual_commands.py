@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -46,19 +47,26 @@ def test_systemd_unit_bootstraps_a_three_node_cluster(tmp_path: Path, wait_for: 
     (line,) = re.findall(r"^ExecStart=(.*)$", unit.replace("\\\n", ""), re.MULTILINE)
     assert "/opt/raftstorage/bin/python -m raftstorage.node " in line
     ports = free_ports(6)
+    (config,) = blocks("systemd.md", "toml")
+    config = config.replace("s3://", f"{tmp_path}/").replace("/var/lib/raftstorage/node", "data")
     for number, port in enumerate(ports[:3], 1):
-        line = line.replace(f"node-{number}:7441", f"localhost:{port}")
+        config = config.replace(f"node-{number}:7441", f"localhost:{port}")
+    for bucket in ("backups", "blobs"):  # directories stand in for the buckets
+        (tmp_path / bucket).mkdir()
     running = []
     try:
         for number, port in enumerate(ports[:3], 1):
+            etc = tmp_path / f"etc-{number}"
+            shutil.copytree(tmp_path / "certs" / f"node-{number}", etc / "tls")
+            shutil.copy(tmp_path / "backup.key", etc)
+            listening = config.replace("0.0.0.0:7441", f"127.0.0.1:{port}")
+            (etc / "node.toml").write_text(listening.replace("0.0.0.0:9441", f"127.0.0.1:{ports[-number]}"))
             own = line.replace("%i", str(number)).replace("/opt/raftstorage/bin/python", sys.executable)
-            own = own.replace("0.0.0.0:7441", f"127.0.0.1:{port}").replace(
-                "0.0.0.0:9441", f"127.0.0.1:{ports[-number]}"
-            )
-            own = own.replace("/var/lib/raftstorage/node", str(tmp_path / f"data-{number}"))
-            own = own.replace("/etc/raftstorage/tls", str(tmp_path / "certs" / f"node-{number}"))
+            own = own.replace("/etc/raftstorage", str(etc))
             with (tmp_path / f"log-{number}").open("w") as log:
                 running.append(subprocess.Popen(shlex.split(own), stdout=log, stderr=log))
+        create = next(block for block in blocks("systemd.md", "sh") if "database create" in block)
+        sh(create.replace("node-1:7441", f"localhost:{ports[0]}"), tmp_path)
         status_command = [
             PROGRAMS / "raftstorage",
             "status",
@@ -70,9 +78,10 @@ def test_systemd_unit_bootstraps_a_three_node_cluster(tmp_path: Path, wait_for: 
 
         def is_healthy() -> bool:
             done = subprocess.run(status_command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-            return done.returncode == 0 and "all is well" in done.stdout
+            succeeded = re.findall(r"^(\w+) +running +\d+ s ago", done.stdout, re.MULTILINE)
+            return done.returncode == 0 and "all is well" in done.stdout and succeeded == ["backup", "offload"]
 
-        wait_for(is_healthy, "three nodes with a leader")
+        wait_for(is_healthy, "three nodes with a leader and its jobs")
     finally:
         for process in running:
             process.terminate()

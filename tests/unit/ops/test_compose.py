@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import subprocess
 import sys
@@ -19,7 +20,7 @@ SERVICES = yaml.safe_load((Path(__file__).parents[3] / "compose.yaml").read_text
 
 def test_each_node_has_its_own_volume_and_publishes_only_to_the_host() -> None:
     assert {name: service["volumes"] for name, service in SERVICES.items()} == {
-        name: [f"{name}:/data"] for name in ("node-1", "node-2", "node-3")
+        name: [f"{name}:/data", "backup:/backup"] for name in ("node-1", "node-2", "node-3")
     }
     assert all(port.startswith("127.0.0.1:") for service in SERVICES.values() for port in service["ports"])
 
@@ -37,6 +38,7 @@ def test_the_nodes_form_a_cluster_and_become_healthy(disk_directory: Path, wait_
         _, _, *arguments, _ = SERVICES[name]["healthcheck"]["test"]
         return subprocess.run([sys.executable, *arguments, addresses[name]], capture_output=True).returncode == 0
 
+    backup = disk_directory / "backup"
     assert not is_healthy("node-1")
     with ExitStack() as stack:
         for name, service in SERVICES.items():
@@ -46,7 +48,10 @@ def test_the_nodes_form_a_cluster_and_become_healthy(disk_directory: Path, wait_
                 .replace("0.0.0.0:9441", f"127.0.0.1:{next(ports)}")
                 .replace("/data/", shlex.quote(f"{disk_directory / name}-"))
             )
-            node = subprocess.Popen([sys.executable, "-m", "raftstorage.node", *shlex.split(command)])
+            environment = os.environ | service["environment"] | {"RAFTSTORAGE_NODE_BACKUP": str(backup)}
+            node = subprocess.Popen(
+                [sys.executable, "-m", "raftstorage.node", *shlex.split(command)], env=environment
+            )
             stack.enter_context(node)
             stack.callback(node.kill)
         uri = with_local_addresses(SERVICES["node-1"]["environment"]["RAFTSTORAGE_URI"])
@@ -54,3 +59,4 @@ def test_the_nodes_form_a_cluster_and_become_healthy(disk_directory: Path, wait_
             connection.root["greeting"] = "hello"
         for name in SERVICES:
             wait_for(lambda name=name: is_healthy(name), f"{name} to be healthy", interval=0.5)
+        wait_for(backup.exists, "the backup to start")
