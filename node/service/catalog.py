@@ -123,7 +123,13 @@ class CatalogAdmin:
         await self._driver.read_barrier()
         warnings: Sequence[str] = ()
         if not self._driver.databases.catalog.is_repeated(command.request_id):
-            if self._driver.membership.level < DATABASES_LEVEL:
+            membership = self._driver.membership
+            if not membership.level and not any(0 < each.version < DATABASES_LEVEL for each in membership.members):
+                raise AdminError(  # the caller retries
+                    grpc.StatusCode.FAILED_PRECONDITION,
+                    "the new cluster does not know the versions of all its members yet: start all nodes",
+                )
+            if membership.level < DATABASES_LEVEL:
                 raise _refusal("a member of the cluster is too old for named databases: upgrade all nodes")
             if self._driver.membership.level < QUOTAS_LEVEL and (
                 command.create.quota or command.HasField("set_quota")
