@@ -217,6 +217,14 @@ backup:
     storageClassName: ""         # storage class of the temporary volume; empty uses `persistence.storageClassName`
     emptyDir: false              # use an emptyDir of that size on the machine's disk instead of a volume
 
+# Scheduled packs, which permanently remove old history from all databases.
+pack:
+  days: 0                        # days of history to keep; 0 disables packs
+  schedule: "0 3 * * *"          # cron schedule in UTC; daily at 03:00 by default
+  # With several databases, unreferenced objects are removed only in these, or with ["*"] in all. List only databases
+  # that no other database refers to.
+  collect: []
+
 # Offloads old blobs to an object store, so that the database can be larger than a node's volume.
 blobStore:
   # s3://BUCKET/FOLDER, gs://BUCKET/FOLDER or az://CONTAINER/FOLDER. Empty keeps all blobs on the nodes. The store has

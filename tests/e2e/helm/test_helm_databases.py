@@ -28,6 +28,12 @@ def test_hook_creates_the_databases_and_other_pods_use_them(helm: str) -> None:
     assert parse_target(task_command("drill")[3].removeprefix("--target=")) == ("db", "demo", "shop")
 
 
+def test_packs_are_scheduled_only_on_request(helm: str) -> None:
+    assert ("CronJob", f"{NAME}-pack") not in parse(template(helm, []))
+    words = command(task_pod(parse(template(helm, MATRIX["tiered"])), "pack")["spec"])
+    assert words[:4] == ["raftstorage", "pack", "--scheduled", "--days=7"] and words[-1] == "--collect-in=shop"
+
+
 def test_secondary_site_gets_its_databases_from_the_follower(helm: str) -> None:
     manifests = parse(template(helm, FOLLOWING))
     assert ("Job", f"{NAME}-databases") not in manifests

@@ -88,6 +88,8 @@ MATRIX: dict[str, list[str]] = {
         "tls.issuer.name=ours",
     ],
     "tiered": [
+        "pack.days=7",
+        "pack.collect={shop}",
         "databases={shop,blog}",
         "blobStore.url=s3://bucket/blobs",
         "blobStore.secretName=writes",
