@@ -64,6 +64,7 @@ nav:
       - Offloading blobs: operations/blob-store.md
       - Upgrading: operations/upgrading.md
       - Failure drills: operations/drills.md
+      - Automatic upkeep: operations/upkeep.md
       - Backup: operations/backup.md
       - Point-in-time restore: operations/restore.md
       - Backup retention: operations/retention.md
