@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from tests.simulation.campaign import Campaign
+from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.faults import KINDS, SCENARIOS
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
@@ -24,6 +25,7 @@ from tests.simulation.mutants.catalog import BY_NAME, CAUGHT_FILE, FOCUS, MUTANT
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
+from tests.simulation.witnesses import WITNESS_SCENARIO
 
 console = Console()
 
@@ -46,7 +48,8 @@ def main(
     """Run one simulated cluster per seed, inject faults, and check every guarantee."""
     if mutant and mutant not in BY_NAME:
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
-    kinds = sorted([*KINDS, *SCENARIOS, RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO])
+    plans = RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO, WITNESS_SCENARIO, RESERVATION_SCENARIO
+    kinds = sorted([*KINDS, *SCENARIOS, *plans])
     if only and not set(only) <= set(kinds):
         raise typer.BadParameter(f"choose from: {', '.join(kinds)}", param_hint="--only")
     numbers = range(start, start + seeds)

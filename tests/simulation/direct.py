@@ -22,7 +22,7 @@ CHECK_SECONDS = 0.1
 
 
 class SimDirectStreams:
-    """Sends a client's votes and commits outside its session, where responses can overtake invalidations."""
+    """Sends votes, commits and barriers outside the session, where responses can overtake invalidations."""
 
     def __init__(self, client: str, loop: SimLoop, network: Network, replicas: Replicas) -> None:
         self._open = partial(SimStream, network, client, loop)
@@ -41,11 +41,11 @@ class SimDirectStreams:
         is_write = send.call.kind in ("vote", "finish", "commit")
         return is_write and send.call.parts is NO_PARTS and self._is_usable(send.address)
 
-    def _is_usable(self, address: str) -> bool:
-        leader = self._table.leader()
-        return leader is not None and leader.address == address and leader.connected and not leader.suspect
+    def _is_usable(self, address: str, needs_leader: bool = True) -> bool:
+        replica = self._table.leader() if needs_leader else self._table.replicas.get(address)
+        return replica is not None and replica.address == address and replica.connected and not replica.suspect
 
-    async def call(self, send: Send, seconds: float) -> FlowInput:
+    async def call(self, send: Send, seconds: float, *, needs_leader: bool = True) -> FlowInput:
         """Send a request on a new stream, and return what `Cluster._run` would pass to the flow."""
         host: Any = next(each for each in self._network.hosts.values() if each.address == send.address)
         if host.loop is None:
@@ -56,7 +56,11 @@ class SimDirectStreams:
         reading = asyncio.ensure_future(stream.read())
         try:
             await stream.write(pb.RequestBatch(requests=[pb.Request(id=1, **{send.call.kind: send.call.message})]))
-            while seconds > 0 and self._is_usable(send.address) and self._sessions[send.address] == session:
+            while (
+                seconds > 0
+                and self._is_usable(send.address, needs_leader)
+                and self._sessions[send.address] == session
+            ):
                 await asyncio.wait({reading}, timeout=min(seconds, CHECK_SECONDS))
                 if reading.done():
                     if (event := reading.result()) is EOF:

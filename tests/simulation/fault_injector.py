@@ -107,6 +107,8 @@ class FaultInjector:
                     self._flip_bit(node)
                     node.kill()  # corruption is only detected when the log is read at startup
                     self._start_later(node, fault.seconds)
+            case "split a minority with" | "part a minority with":
+                self._partition(replace(fault, kind=fault.kind.split()[0]), self._choose_minority(nodes[0]))
             case _:
                 self._partition(fault, [node.name for node in nodes])
 
@@ -132,6 +134,13 @@ class FaultInjector:
             return list(fault.nodes)
         leaders = [n for n, node in self._nodes.items() if node.up and node.driver.role is Role.LEADER]
         return leaders[-1:] or [self._rng.choice(sorted(self._nodes))]
+
+    def _choose_minority(self, node: SimNode) -> list[str]:
+        """Return the names of all nodes except a majority of the voters that does not include `node`."""
+        voters = node.driver.membership.voters if node.up else frozenset()
+        others = sorted(voters - {node.id})
+        majority = self._rng.sample(others, min(len(others), len(voters) // 2 + 1))
+        return [each.name for each in self._nodes.values() if each.id not in majority]
 
     def _start_later(self, node: SimNode, seconds: float) -> None:
         self._world.after(seconds, node.start)

@@ -20,6 +20,7 @@ from raftstorage.node.transactions.joint import MIN_JOIN_TIMEOUT_SECONDS
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.simulation.client import Refused
+from tests.simulation.contenders import CONTENDERS, HOLD_SECONDS, Contender, check_no_reservations
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.joint_bank import JointBank, Teller
 from tests.simulation.node import SimNode
@@ -51,6 +52,7 @@ class HostingPlan:
     names: tuple[str, ...]
     changes: tuple[tuple[float, str], ...] = ()
     has_busy_neighbour: bool = False
+    has_contenders: bool = False
 
     @classmethod
     def draw(cls, rng: random.Random, seconds: float) -> HostingPlan:
@@ -163,9 +165,8 @@ class Hosting:
     async def _open_bank(self, tenant: Tenant) -> None:
         """Create accounts in the default database and in `tenant`, and start the tellers."""
         bank = JointBank([self._default, tenant])
-        tellers = [
-            Teller(bank, self._world, [next(self._client_numbers) for _ in bank.tenants]) for _ in range(TELLERS)
-        ]
+        kinds = [Teller, *[Contender] * CONTENDERS] if self.plan.has_contenders else [Teller] * TELLERS
+        tellers = [kind(bank, self._world, [next(self._client_numbers) for _ in bank.tenants]) for kind in kinds]
         try:
             await self._call(tellers[0].loop, tellers[0].create_accounts())
         except (ClusterError, Refused):
@@ -272,7 +273,9 @@ class Hosting:
         """After the faults, check that every database is available, and disturb it through its neighbours."""
         for workload in itertools.chain.from_iterable(self.current.values()):
             await self._call(workload.client.loop, workload.probe())
-        if self._tellers:
+        if contenders := [each for each in self._tellers if isinstance(each, Contender)]:
+            await self._check_retries(contenders)
+        elif self._tellers:
             await self._call(self._tellers[0].loop, self._tellers[0].straggle())
             await self._check_crossing_commits()
         if self.plan.has_busy_neighbour:
@@ -280,6 +283,15 @@ class Hosting:
             self._propose([command_prefix(number)] * (FLOOD_RETENTION + 1))
         for tenant in self.live:
             await self._pack_before_an_entry_of_a_neighbour(tenant)
+
+    async def _check_retries(self, contenders: Sequence[Contender]) -> None:
+        """Let the contenders compete behind a holder that hangs."""
+        assert self.bank is not None
+        await asyncio.sleep(MIN_JOIN_TIMEOUT_SECONDS)  # Clients reconnect, and abandoned locks expire.
+        hanging = contenders[0]
+        await self._call(hanging.loop, hanging.abandon_reservation(self.bank.accounts, disconnects=False))
+        await asyncio.gather(*(self._call(each.loop, each.compete(n)) for n, each in enumerate(contenders)))
+        await asyncio.sleep(HOLD_SECONDS)
 
     async def _check_crossing_commits(self) -> None:
         """Check that two joint commits on the same accounts do not deadlock if they arrive in opposite orders."""
@@ -315,6 +327,7 @@ class Hosting:
         self._replay(log)
         if self.bank is not None:
             self.bank.check()
+        check_no_reservations(nodes)
         for tenant in self.tenants:
             tenant.check_history()
         for node in nodes:

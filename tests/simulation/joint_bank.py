@@ -208,9 +208,9 @@ class Teller:
     async def _commit(self, works: Sequence[Transaction], *, has_votes: bool, delays: Sequence[float]) -> None:
         """Commit as `client/storage/tpc.py` does, and record the outcome. Raises as `SimClient.commit` does."""
         bank, pairs = self._bank, list(zip(self.clients, works, strict=True))
-        bank.transaction_ids.append(tuple(work.transaction_id for work in works))
         try:
-            voters = [await client.vote(work) if has_votes else "" for client, work in pairs]
+            voters = await self._vote(works) if has_votes else [""] * len(works)
+            bank.transaction_ids.append(tuple(work.transaction_id for work in works))
             for client, work in pairs:
                 client.invalidations.hold(list(work.writes))
             tid = await self._send(works, voters, delays)
@@ -230,6 +230,9 @@ class Teller:
         for client, work in pairs:
             with suppress(ClientDisconnected):  # A database that was dropped may never deliver the commit.
                 await client.deliver_commit(work, tid)
+
+    async def _vote(self, works: Sequence[Transaction]) -> list[str]:
+        return [await client.vote(work) for client, work in zip(self.clients, works, strict=True)]
 
     async def _send(self, works: Sequence[Transaction], voters: Sequence[str], delays: Sequence[float]) -> bytes:
         """Run the flows of all participants as `client/cluster/joint.py` does, and return the tid."""

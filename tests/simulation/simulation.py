@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from tests.simulation.checks import ConsistencyError
+from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import LARGE_POINTS
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.faults import MAX_CLIENTS, Fault, draw_faults, draw_pack_crashes, draw_point_crashes
@@ -30,6 +31,7 @@ from tests.simulation.resource_limits import ResourceLimits
 from tests.simulation.restores import RESTORE_SCENARIO, RESTORE_SHARE, RestorePlan, Restorer, plan_restore
 from tests.simulation.subscriber import Subscriber
 from tests.simulation.tenant import Tenant
+from tests.simulation.witnesses import WITNESS_SCENARIO, WITNESS_SHARE, WitnessClient, draw_witness_faults
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
 
@@ -68,6 +70,8 @@ class Plan:
     packs: float = 0.0  # share of the transactions that create garbage or pack
     backup: RestorePlan | None = None  # when to copy and restore the nodes
     hosting: HostingPlan | None = None  # the named databases
+    has_witnesses: bool = False  # whether the read barriers on direct streams use witnesses
+    polls_barriers: bool = False  # whether such clients also run barriers between and during their transactions
 
     @classmethod
     def draw(cls, seed: int | str, only: Sequence[str] = ()) -> Plan:
@@ -78,7 +82,19 @@ class Plan:
             hosting = HostingPlan(("shop",), has_busy_neighbour=True)
             faults = tuple(draw_faults(rng, range(1, 4), 2.0, ("kill", "reset")))
             return cls(str(seed), 3, 2, 2.0, 0.1, NetworkConditions(), faults, hosting=hosting)
+        if WITNESS_SCENARIO in only:
+            nodes = rng.choice((3, 5))
+            faults = draw_witness_faults(rng, range(1, nodes + 1), 5.0)
+            plan = cls(str(seed), nodes, MAX_CLIENTS, 5.0, 0.05, NetworkConditions(), faults)
+            return replace(plan, has_witnesses=True, polls_barriers=True)
+        if RESERVATION_SCENARIO in only:
+            hosting = HostingPlan(("shop",), has_contenders=True)
+            kinds = ("kill", "pause", "cut", "reset", "clock", "hand over", "stale leader")
+            faults = tuple(draw_faults(rng, range(1, 4), 5.0, kinds))
+            return cls(str(seed), 3, 1, 5.0, 0.5, NetworkConditions(), faults, hosting=hosting, heartbeat_ticks=2)
         plan = cls._draw_default_database(seed, [kind for kind in only if kind != DATABASES_SCENARIO])
+        if not only and World(str(seed)).random("witnesses").random() < WITNESS_SHARE:
+            plan = replace(plan, has_witnesses=True)
         if plan.backup is None and (DATABASES_SCENARIO in only or (not only and rng.random() < DATABASES_SHARE)):
             return replace(plan, clients=2, hosting=HostingPlan.draw(rng, plan.seconds))
         return plan
@@ -162,6 +178,7 @@ class Result:
     small_joint_commits: int
     large_joint_commits: int
     cuts: int
+    counts: Counter[str]
 
     def totals(self) -> dict[str, int]:
         """Return the counters that can be summed over many runs."""
@@ -184,6 +201,7 @@ class Result:
             "small joint commits": self.small_joint_commits,
             "large joint commits": self.large_joint_commits,
             "reads of all last tids": self.cuts,
+            **self.counts,
         }
 
 
@@ -198,6 +216,8 @@ class Simulation:
         self.nodes = {n: self._node(n, members[n], members) for n in ids}
         self.checker.nodes = self.nodes
         self.limits = ResourceLimits(self.world)
+        if plan.hosting is not None and plan.hosting.has_contenders:
+            self.limits.is_enabled = False  # with room for only one vote, every joint commit outlasts its turn
         new_tenant = partial(
             Tenant, plan, self.world, self.network, list(members.values()), self._is_current_leader
         )
@@ -269,6 +289,7 @@ class Simulation:
             self.hosting.changes if self.hosting else 0,
             sum(commit.outcome == "acknowledged" for each in named for commit in each.history.commits()),
             *((bank.small_commits, bank.large_commits, len(bank.cuts)) if bank else (0, 0, 0)),
+            self.world.counts,
         )
 
     def _run(self) -> None:
@@ -283,6 +304,8 @@ class Simulation:
             hosting.loop.call_soon(hosting.loop.create_task, hosting.run())
         for workload, client in zip(self.workloads, self.clients, strict=True):
             client.loop.call_soon(client.loop.create_task, workload.run())
+            if plan.polls_barriers and isinstance(client, WitnessClient):
+                client.loop.call_soon(client.loop.create_task, client.poll(plan.seconds))
         if self.subscriber is not None:
             loop = self.clients[0].loop
             loop.call_soon(loop.create_task, self.subscriber.run())

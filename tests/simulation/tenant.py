@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from raftstorage.client.cluster.replicas import Replicas
 from raftstorage.node.engine.addressing import database_number, is_joint_commit, split_joint_commit
@@ -22,6 +22,7 @@ from tests.simulation.network import Network
 from tests.simulation.operations import Objects
 from tests.simulation.pack_model import PackModel, check_visible_transactions
 from tests.simulation.pack_workload import Shelves
+from tests.simulation.witnesses import WitnessClient
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
 from tests.unit.node.engine.commands import everything
@@ -40,6 +41,8 @@ class WorkloadPlan(Protocol):
     def packs(self) -> float: ...
     @property
     def part_bytes(self) -> int: ...
+    @property
+    def has_witnesses(self) -> bool: ...
 
 
 class Tenant:
@@ -70,9 +73,16 @@ class Tenant:
     def new_client(self, number: int, part_bytes: int, loop: SimLoop | None = None) -> SimClient:
         """Return a client of this database. `number` is unique among the clients of all databases."""
         replicas = partial(Replicas, database=self.name)
-        return SimClient(
+        create = partial(WitnessClient, self._find_applied_tid) if self._plan.has_witnesses else SimClient
+        return create(
             number, self._world, self._network, self._addresses, self.history, part_bytes, replicas, loop
         )
+
+    def _find_applied_tid(self) -> bytes:
+        """Return the latest tid that a running node has applied. After a rollback, no tid is certain to remain."""
+        nodes: Iterable[Any] = () if self.objects.was_rolled_back else self._network.hosts.values()
+        engines = [node.state.engines.get(self.number) for node in nodes if node.up]
+        return max((engine.last_tid for engine in engines if engine is not None), default=b"")
 
     def add_client(self, number: int) -> Workload:
         """Add a client with the usual workload, without starting it."""

@@ -18,8 +18,10 @@ import typer
 
 from tests.simulation.__main__ import main
 from tests.simulation.campaign import Campaign
+from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.simulation import Plan, Result, Simulation
+from tests.simulation.witnesses import WITNESS_SCENARIO
 
 SEED_COUNT = 50
 #: This number of seeds includes several that plan a crash at each point.
@@ -93,6 +95,19 @@ def test_every_guarantee_holds() -> None:
     assert min(totals["membership changes"], totals["snapshots installed"]) > SEED_COUNT / 10
     assert totals["acknowledged in parts"] > 4 * SEED_COUNT
     assert min(totals["small joint commits"], totals["large joint commits"]) > 0
+
+
+@pytest.mark.parametrize(
+    ("scenario", "events"),
+    [
+        (WITNESS_SCENARIO, ["barriers confirmed by witnesses", "barriers left unconfirmed", "membership changes"]),
+        (RESERVATION_SCENARIO, ["reservations not granted", "reservations abandoned", "votes turned back"]),
+    ],
+)
+def test_every_guarantee_holds_in_a_scenario(scenario: str, events: list[str]) -> None:
+    results = [Simulation(Plan.draw(seed, [scenario])).run() for seed in range(5)]
+    assert {seed: result.failure for seed, result in enumerate(results) if result.failure} == {}
+    assert [event for event in events if not any(result.totals().get(event) for result in results)] == []
 
 
 @pytest.fixture(scope="module")

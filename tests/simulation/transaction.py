@@ -45,6 +45,14 @@ class Transaction:
     def _make(self) -> None:
         self.writes = self._change(self._values)
         self.bases = {oid: self._serial(oid) for oid in self.writes}
+        self._build_body()
+
+    def change_id(self, transaction_id: bytes) -> None:
+        """Take a new id, as a vote that was withdrawn does."""
+        self.transaction_id = transaction_id
+        self._build_body()
+
+    def _build_body(self) -> None:
         records = {oid: self._record(oid, data) for oid, data in self.writes.items()}
         head = pb.Transaction(user=self._user.encode(), description=self.transaction_id)
         self.body: Body = make_body(head, records, self.checked, True, self._part_bytes)

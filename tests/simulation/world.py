@@ -14,7 +14,7 @@ import itertools
 import logging
 import random
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -186,6 +186,7 @@ class World:
     def __init__(self, seed: str, trace: Trace | None = None) -> None:
         self.seed = seed
         self.now = 0.0
+        self.counts: Counter[str] = Counter()  # events that a campaign adds to its totals
         self.errors: list[str] = []  # uncaught exceptions, which always fail the run
         self.loops: dict[SimLoop, Callable[[int], None]] = {}  # each with its exit callback
         self._graveyard: list[SimLoop] = []

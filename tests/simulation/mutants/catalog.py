@@ -41,8 +41,10 @@ from tests.simulation.mutants import (
     membership,
     packs,
     parts,
+    reservations,
     restores,
     snapshots,
+    witnesses,
 )
 from tests.simulation.mutants.focus import FOCUS
 from tests.unit.node.raft import change_mutants as changes
@@ -312,6 +314,8 @@ MUTANTS: list[Mutant] = [
     *restores.BACKUP_MUTANTS,
     *databases.DATABASE_MUTANTS,
     *joint.JOINT_MUTANTS,
+    *witnesses.WITNESS_MUTANTS,
+    *reservations.RESERVATION_MUTANTS,
 ]
 
 #: Mutants that the simulator does not catch reliably.

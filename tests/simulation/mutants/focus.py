@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants.databases import DATABASE_MUTANTS
 from tests.simulation.mutants.joint import JOINT_MUTANTS
+from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
+from tests.simulation.mutants.witnesses import WITNESS_MUTANTS
 from tests.simulation.restores import RESTORE_SCENARIO
+from tests.simulation.witnesses import WITNESS_SCENARIO
 from tests.unit.node.raft import change_mutants as changes
 
 #: Faults that create the conditions a mutant needs. With all kinds of faults, these mutants take hundreds of
@@ -51,5 +55,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "takes_an_old_write_for_new_entries": ("slow then cut",),
     **dict.fromkeys((mutant.__name__ for mutant in BACKUP_MUTANTS), (RESTORE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in [*DATABASE_MUTANTS, *JOINT_MUTANTS]), (DATABASES_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in WITNESS_MUTANTS), (WITNESS_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     "expires_transaction_ids_by_log_index": (FLOOD_SCENARIO,),
 }

@@ -118,6 +118,9 @@ class FakeDriver:
         for listener in self.on_ready:
             listener()
 
+    def can_read_with_witnesses(self, witnesses: Sequence[int]) -> bool:
+        return False
+
     async def read_barrier(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109
         if self.barrier_error is not None:
             raise self.barrier_error
