@@ -20,6 +20,7 @@ from raftstorage.node.transactions.errors import busy, not_leader
 from raftstorage.node.transactions.locks import LockTable
 from raftstorage.node.transactions.oids import Reply
 from raftstorage.node.transactions.pending import LockRequest
+from raftstorage.proto import LAST_TICKET
 from raftstorage.proto import storage_pb2 as pb
 
 #: The number and the memory of the reservations in all databases of a node.
@@ -182,7 +183,8 @@ class ReservationQueue:
 
     def _add(self, owner: object, request: pb.Reserve, now: float) -> _Reservation:
         limit = self._policy.max_hold_seconds
-        latest = max((each.ticket for each in self.entries.values()), default=0)
+        # Ignore tickets that no clock can have produced: counting on from them would soon exceed LAST_TICKET.
+        latest = max((each.ticket for each in self.entries.values() if each.ticket < LAST_TICKET // 2), default=0)
         entry = _Reservation(
             request.id,
             owner,
