@@ -245,15 +245,20 @@ def prune(
 
 @backup_app.command()
 @cli_command
-def keygen(file: Annotated[Path, typer.Argument(help="The key file to create. It must not exist.")]) -> None:
+def keygen(
+    file: Annotated[Path, typer.Argument(help="The key file to create. It must not exist.")],
+    as_json: JsonOption = False,
+) -> None:
     """Create a key for encrypted backups.
 
     Pass the file with --key-file to every command that uses the backup. The `age` tool accepts the file too.
     """
     from raftstorage.client.backup.keys import create_key_file
 
-    echo(
-        f"created the backup key {create_key_file(file).id} in {file}\n"
+    key = create_key_file(file)
+    text = (
+        f"created the backup key {key.id} in {file}\n"
         "Keep a copy away from the cluster and the backup, such as in a password manager. Without the key, nobody "
         "can restore the backup."
     )
+    print_result(text, {"file": str(file), "key_id": key.id}, as_json)
