@@ -235,7 +235,7 @@ class Snapshot:
         """Release what the transaction has reserved, after its commit or abort, or when its connection closes."""
 
     def check_valid(self) -> None:
-        """Raise ReadConflictError if this snapshot's state no longer exists. Called before a commit."""
+        """Prepare for a commit by this thread. Raises ReadConflictError if the snapshot no longer exists."""
 
     def release(self) -> None:
         """Release the snapshot's resources. It cannot be used afterwards."""
@@ -305,6 +305,8 @@ class _InvalidationSnapshot(Snapshot):
             reservation.release()
 
     def check_valid(self) -> None:
+        if self._reservation is not None:
+            self._reservation.bind_to_contender()
         # The cluster may have been rolled back, in which case the storage rejects loads from this snapshot.
         if self._changes is None:
             with suppress(POSException.POSKeyError):

@@ -197,7 +197,7 @@ class Committer:
         taken: list[bool] = []  # see `begin`
         try:
             taken.extend(map(self._commit_lock.acquire, (True,)))
-            if self._suspended.pop(id(phase.transaction), None) is None:
+            if self._storage.cluster.is_closed or self._suspended.pop(id(phase.transaction), None) is None:
                 raise POSException.StorageTransactionError(
                     "cannot commit: the transaction was aborted while it waited for another transaction, for "
                     "example because the database was closed. Nothing was committed"

@@ -54,7 +54,7 @@ class Reservation:
         self.ticket = 0
         #: When the wait for the grant ended, in monotonic seconds.
         self.acquired_at = time.monotonic()
-        self.contender: ref[object] | None = None
+        self._contender: ref[object] | None = None
         self._hold_seconds = choose_hold_seconds(attempt_seconds)
         self._id = os.urandom(16)
         self._pid = os.getpid()
@@ -105,14 +105,24 @@ class Reservation:
     def release(self) -> None:
         """End the reservation, without waiting for the leader. Any thread may call this, more than once."""
         clusters, self.objects = self.objects, {}
-        if (
-            self.contender is not None
-            and (contender := self.contender()) is not None
-            and _held.get(contender) is self
-        ):
-            _held.pop(contender, None)
+        self._unbind()
         for cluster in clusters:
             self._send_release(cluster)
+
+    def bind_to_contender(self) -> None:
+        """Make the current contender the holder, unless it holds another reservation.
+
+        Call this again before the commit, which may run in another thread than the transaction's `begin`.
+        """
+        contender = _current_contender()
+        if (held := _held.get(contender)) is None or held.is_expired:
+            self._unbind()
+            self._contender, _held[contender] = ref(contender), self
+
+    def _unbind(self) -> None:
+        contender = None if self._contender is None else self._contender()
+        if contender is not None and _held.get(contender) is self:
+            _held.pop(contender, None)
 
     def _send_release(self, cluster: Cluster) -> None:
         if self._pid == os.getpid() and not cluster.is_closed:
@@ -191,7 +201,7 @@ def reserve_for_retry(cluster: Cluster) -> Reservation | None:
         return None
     reservation = Reservation(lost.objects, lost.attempt_seconds)
     reservation.acquire()
-    reservation.contender, _held[contender] = ref(contender), reservation
+    reservation.bind_to_contender()
     return reservation
 
 
@@ -206,8 +216,13 @@ def reserve_for_zodb_retry(cluster: Cluster) -> None:
         return
     if (reservation := reserve_for_retry(cluster)) is not None:
 
+        def tpc_begin(transaction: object) -> None:
+            reservation.bind_to_contender()
+            type(adapter).tpc_begin(adapter, transaction)
+
         def release() -> None:
+            vars(adapter).pop("tpc_begin", None)
             vars(adapter).pop("afterCompletion", None)
             reservation.release()
 
-        adapter.afterCompletion = release
+        adapter.tpc_begin, adapter.afterCompletion = tpc_begin, release

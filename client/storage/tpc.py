@@ -215,7 +215,8 @@ class ActiveTransaction:
         """Like `list_existing_objects`, but only the objects on which a retry could lose a conflict."""
         objects = self.list_existing_objects()
         for oid in objects.keys() - self._checks.keys() - {self.conflict_oid or b""}:
-            found = record_class(self.records[oid].data)
+            data = self.records[oid].data
+            found = record_class(self.storage._crs_untransform_record_data(data)) if data else None
             if found is not None and found.module in SELF_RESOLVING_MODULES:
                 del objects[oid]
         return objects

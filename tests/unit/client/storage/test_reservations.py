@@ -20,13 +20,15 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.index_state import INDEX_MODULE
 from raftstorage.client.storage.tpc import SELF_RESOLVING_MODULES
 from zc.zlibstorage import ZlibStorage
-from ZODB.POSException import ConflictError
+from ZODB.POSException import ConflictError, StorageTransactionError
+from ZODB.tests.hexstorage import HexStorage
 
 from tests.support.in_process import Nodes
 
 APIS = {
     "zodb": ZODB.DB,
     "zlib": lambda storage, **options: ZODB.DB(ZlibStorage(storage), **options),
+    "hex": lambda storage: ZODB.DB(HexStorage(storage)),  # unlike zlib, this also transforms small records
     "open": open_database,
 }
 _names = (f"db{number}" for number in itertools.count())
@@ -115,7 +117,7 @@ def begin_retry(db, explicit=False, prepare=lambda connection: None):
     return manager, connection
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", ["zodb", "zlib", "open"])
 @pytest.mark.parametrize("consistency", ["snapshot", "latest", "linearizable"])
 def test_retry_wins_while_a_rival_waits_without_the_commit_lock(site, api, consistency):
     db = site.open(api, consistency=consistency)
@@ -130,7 +132,7 @@ def test_retry_wins_while_a_rival_waits_without_the_commit_lock(site, api, consi
     site.expect_reservations(0)
 
 
-@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("api", ["zodb", "zlib", "open"])
 @pytest.mark.parametrize("explicit", [False, True])
 @pytest.mark.parametrize("ending", ["abort", "commit", "close"])
 def test_transaction_that_only_reads_releases_its_reservation(site, api, explicit, ending):
@@ -161,7 +163,7 @@ def test_thread_never_waits_for_itself_and_reserves_all_its_attempts(site, api):
     assert [each.exception() for each in rivals] == [None, None]
 
 
-@both_apis
+@pytest.mark.parametrize("api", ["zodb", "hex", "open"])
 def test_checked_objects_are_shared_and_counters_are_not_reserved(site, api):
     def check_and_count(connection):
         connection.root()["b"]._p_activate()
@@ -265,6 +267,26 @@ def test_interrupted_wait_leaves_the_storage_usable(site, api):
     connection.root()["a"]["n"] += 1
     manager.commit()
     assert not db.storage._committer._suspended
+
+
+@both_apis
+def test_retry_can_commit_in_another_thread(site, api):
+    manager, connection = begin_retry(site.open(api))
+    connection.root()["a"]["n"] += 1
+    site.in_thread(manager.commit).result()
+    assert site.events == {"granted": 1}
+
+
+def test_closing_the_storage_fails_a_waiting_commit_with_a_known_outcome(site):
+    location = site.create()
+    db, other = site.open("open", location), site.open("open", location, consistency="latest")
+    manager, _connection = begin_retry(db)
+    rival = site.in_thread(increment, other)
+    site.expect_reservations(2)
+    other.close()
+    with pytest.raises(StorageTransactionError, match="Nothing was committed"):
+        rival.result()
+    manager.abort()
 
 
 def test_reservation_belongs_to_the_task_and_its_children(site):
