@@ -170,8 +170,8 @@ def _redact(status: NodeStatus) -> NodeStatus:
         peer.address = peer.problem = ""
     for hold in reply.holds:
         hold.CopyFrom(pb.Hold(seconds=hold.seconds, left=hold.left, waiting=hold.waiting, oid=hold.oid))
-    for each in reply.contended:
-        each.ClearField("class_name")
+    for contended in chain(reply.contended, *(each.contended for each in reply.databases)):
+        contended.ClearField("class_name")
     if reply.HasField("tier"):
         reply.tier.location = ""
         reply.tier.problem = reply.tier.problem and "run `raftstorage status` for details"

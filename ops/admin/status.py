@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -48,6 +49,9 @@ DEFAULT_ADDRESSES = "127.0.0.1:7441,127.0.0.1:7442,127.0.0.1:7443"
 
 #: How long a command waits for each node when it only needs a list of the databases.
 STATUS_TIMEOUT_SECONDS = 2.0
+
+#: `status` lists the contended objects of at most this many classes.
+MAX_CONTENDED_CLASSES = 5
 
 HEALTH_STYLES = {"healthy": "bold green", "degraded": "bold yellow", "unavailable": "bold red"}
 
@@ -314,10 +318,7 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
             node["upkeep"] = dict(sorted(reply.upkeep.settings.options.items()))
             node["copies"] = [scalar_fields(copy) for copy in reply.copies]
             node["holds"] = [{"client": scalar_fields(hold.client), **hold_as_json(hold)} for hold in reply.holds]
-            node["contended"] = [
-                {"oid": each.oid.hex(), "class": each.class_name, "conflicts": each.conflicts, "share": each.share}
-                for each in reply.contended
-            ]
+            node["contended"] = _contended_as_json(reply.contended)
             node["peers"] = [scalar_fields(peer) for peer in reply.peers]
         nodes.append(node)
     source = find_upkeep_source(statuses)
@@ -327,12 +328,22 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
         "leader": leader.address if leader else None,
         "quorum": has_quorum(statuses),
         "nodes": nodes,
-        "databases": [database_as_json(each) for each in summarize_databases(statuses)],
+        "databases": [
+            database_as_json(each) | {"contended": _contended_as_json(each.status.contended)}
+            for each in summarize_databases(statuses)
+        ],
         "jobs": [
             scalar_fields(job) | {"overdue": is_overdue(job, source.clock)} for job in source.upkeep.state.jobs
         ],
         "notices": list_notices(statuses),
     }
+
+
+def _contended_as_json(objects: Sequence[pb.Contended]) -> list[dict[str, Any]]:
+    return [
+        {"oid": each.oid.hex(), "class": each.class_name, "conflicts": each.conflicts, "share": each.share}
+        for each in objects
+    ]
 
 
 def database_as_json(database: DatabaseSummary) -> dict[str, Any]:
@@ -427,6 +438,8 @@ def print_findings(statuses: Sequence[NodeStatus], console: Console) -> None:
             console.print(text, markup=False, highlight=False, soft_wrap=True)
         if reply.HasField("tier"):
             console.print(_format_tier(reply), markup=False, highlight=False, soft_wrap=True)
+        for text in _describe_contention(reply):
+            console.print(text, markup=False, highlight=False, soft_wrap=True)
     for text in _describe_default_clients(statuses):
         console.print(text, markup=False, highlight=False, soft_wrap=True)
     findings = diagnose(statuses)
@@ -449,6 +462,22 @@ def _format_tier(reply: pb.StatusReply) -> str:
     age = format_duration(max(0.0, reply.clock - tier.complete))
     progress = f"the offloader is at most {age} behind" if tier.complete else "no offloader has run yet"
     return f"blob store {tier.location or '(not set on the leader)'}: {sizes}; {progress}"
+
+
+def _describe_contention(leader: pb.StatusReply) -> Iterator[str]:
+    """Describe the most contended objects, in one line for each database and class."""
+    # Nodes before 0.3.0 report only the selected database.
+    by_database = {each.name: each.contended for each in leader.databases} | {leader.database: leader.contended}
+    conflicts: Counter[tuple[str, str]] = Counter()
+    oids: dict[tuple[str, str], list[str]] = {}
+    for database, objects in by_database.items():
+        for each in objects:
+            conflicts[database, each.class_name] += each.conflicts
+            oids.setdefault((database, each.class_name), []).append(f"{int.from_bytes(each.oid, 'big'):#x}")
+    for (database, name), count in conflicts.most_common(MAX_CONTENDED_CLASSES):
+        where = f" in database {database}" if len(leader.databases) > 1 else ""
+        listed = ", ".join(oids[database, name])
+        yield f"recent conflicts{where}: {count:,} on {name or 'an unknown class'} ({listed})"
 
 
 def _describe_default_clients(statuses: Sequence[NodeStatus]) -> Iterator[str]:

@@ -19,6 +19,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.index_state import INDEX_MODULE
 from raftstorage.client.storage.tpc import SELF_RESOLVING_MODULES
+from raftstorage.ops.admin.status import as_json, query_cluster
 from zc.zlibstorage import ZlibStorage
 from ZODB.POSException import ConflictError, StorageTransactionError
 from ZODB.tests.hexstorage import HexStorage
@@ -287,6 +288,15 @@ def test_closing_the_storage_fails_a_waiting_commit_with_a_known_outcome(site):
     with pytest.raises(StorageTransactionError, match="Nothing was committed"):
         rival.result()
     manager.abort()
+
+
+def test_cluster_status_reports_conflicts_in_a_named_database(site, nodes):
+    location, manager = site.create(), transaction.TransactionManager()
+    db = site.open("zodb", location)
+    lose(db, manager, connect(db, manager))
+    databases = {each["name"]: each for each in as_json(query_cluster(nodes.addresses, 30))["databases"]}
+    (contended,) = databases[location.partition("/")[2]]["contended"]
+    assert (contended["class"], contended["conflicts"]) == ("persistent.mapping.PersistentMapping", 1)
 
 
 def test_reservation_belongs_to_the_task_and_its_children(site):

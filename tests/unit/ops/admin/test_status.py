@@ -194,6 +194,17 @@ def test_a_conflict_hot_spot_is_reported_above_both_thresholds() -> None:
     assert diagnose(statuses)[0].text.startswith("73% of all transactions conflict on object 0x1 (a.B), 5,000 ")
 
 
+def test_contended_objects_are_listed_by_class(capsys) -> None:
+    leader = node(1, "leader", 1)
+    for oid, (name, conflicts) in enumerate([("", 4), ("[red]a.B", 3), ("[red]a.B", 2)]):
+        leader.reply.contended.add(oid=oid.to_bytes(8, "big"), class_name=name, conflicts=conflicts)
+    print_findings([leader], Console())
+    assert capsys.readouterr().out.splitlines()[1:3] == [
+        "recent conflicts: 5 on [red]a.B (0x1, 0x2)",
+        "recent conflicts: 4 on an unknown class (0x0)",
+    ]
+
+
 def test_a_crash_loop_is_reported() -> None:
     statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
     reply = statuses[2].reply
