@@ -90,7 +90,7 @@ def leader_timeout_error(failure: pb.Failure, kind: str, table: ReplicaTable | N
     `failure` is the last rejection, and `kind` is the name of the call.
     """
     kind = _CALL_DESCRIPTIONS.get(kind, kind)
-    if failure.reason == pb.STORAGE_FULL:
+    if failure.reason == pb.STORAGE_FULL or failure.over_quota:
         leader = None if table is None else table.leader()
         by = "" if leader is None else f" by {leader.address}"
         return StorageFull(f"{kind} was refused{by}: {failure.message}")
@@ -159,7 +159,10 @@ class Attempts(dict[int, pb.Failure | None]):
 
         `latest` is the number of the last attempt, or 0 if there was none.
         """
-        return latest > sum(failure is None or failure.reason in NO_EFFECT_REASONS for failure in self.values())
+        return latest > sum(
+            failure is None or failure.reason in NO_EFFECT_REASONS or failure.over_quota
+            for failure in self.values()
+        )
 
     def timeout_error(self, latest: int, kind: str, table: ReplicaTable) -> Exception:
         """Return the error to raise at the deadline."""
@@ -570,6 +573,11 @@ def leader_flow(
                         # The node may no longer be the leader. A transaction that it rejects because of its own
                         # settings may have been committed by another node.
                         pause = True
+                    elif committing and outcome.event.failure.over_quota and attempts.may_have_succeeded(attempt):
+                        # Only this leader knows of its refusal. A later leader may accept an earlier attempt.
+                        deadline = min(deadline, clock() + context.disk_full_timeout)
+                        pause = True
+                        tried.discard(target.address)
                     else:
                         return outcome.event
                     break

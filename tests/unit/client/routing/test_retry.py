@@ -380,3 +380,19 @@ def test_backoff_grows_from_20_to_500_ms() -> None:
     assert all(0.25 <= pause <= 0.5 for pause in pauses[-4:])
     backoff.reset()
     assert backoff.next(rng) <= 0.02
+
+
+def test_a_quota_refusal_does_not_decide_an_earlier_attempt() -> None:
+    """A stalled node may still have the first request, and commit it as a later leader with more free space."""
+    refusal = pb.Event(failure=pb.Failure(reason=pb.TOO_LARGE, over_quota=True))
+    world = FlowDriver()
+    world.start(world.lead(committing=True))
+    world.tell(Response("a", refusal, 1))
+    assert world.result is refusal
+
+    world = FlowDriver()
+    world.start(world.lead(committing=True))
+    send = world.tell(StreamLost("a", attempt=1, sent=True))
+    with pytest.raises(CommitOutcomeUnknown):
+        while world.result is None:
+            send = world.tell(Response(send.address, refusal, send.attempt) if send else Signal.TIMEOUT)
