@@ -6,7 +6,6 @@ import re
 import sys
 from _compat_pickle import IMPORT_MAPPING, NAME_MAPPING
 from collections.abc import Callable, Iterable, Mapping
-from pickle import UnpicklingError
 from typing import Any
 
 from persistent import Persistent
@@ -38,7 +37,7 @@ class ClassResolver:
         renamed: The new names of moved classes and modules.
         allowed: The packages, modules and qualified class names that may be imported in addition to
             ALWAYS_ALLOWED, or None to allow everything. Other classes are treated as missing, so their instances
-            load as broken objects. A function is allowed only by its qualified name.
+            load as broken objects. A package or module includes its functions.
     """
 
     def __init__(self, renamed: Renames | None = None, allowed: Iterable[str] | None = None) -> None:
@@ -122,15 +121,9 @@ class ClassResolver:
                 return None
         found = getattr(sys.modules[module], name, None)
         # Check where the class is defined, because an allowed module also exposes the names that it imports.
-        if not (by_name or self._is_module_allowed(getattr(found, "__module__", None) or "")):
-            return None
-        if not by_name and callable(found) and not isinstance(found, type):
-            # A placeholder would replace the function's result when the object is stored again.
-            raise UnpicklingError(
-                f"cannot load a record that names the function {module}.{name}: an allowed package includes only "
-                f'its classes. If any record may call this function, add "{module}.{name}" to allowed='
-            )
-        return found
+        origin = getattr(found, "__module__", None) or ""
+        is_allowed = self._is_module_allowed if isinstance(found, type) else self._is_module_listed
+        return found if by_name or is_allowed(origin) else None
 
     def make_broken_object(self, cls: type) -> Any:
         """Return a broken object to replace an instance of a class that is no longer persistent."""
@@ -165,9 +158,11 @@ class ClassResolver:
         return f"{what} is no longer in its module. If it was moved, use {renamed}"
 
     def _is_module_allowed(self, module: str) -> bool:
+        """Return whether records may use the module's classes."""
+        return bool(_CONTAINER_MODULES.fullmatch(module)) or self._is_module_listed(module)
+
+    def _is_module_listed(self, module: str) -> bool:
         """Return whether the module or one of its parent packages is on the allow-list."""
-        if _CONTAINER_MODULES.fullmatch(module):
-            return True
         while module and module not in (self._allowed or ()):
             module = module.rpartition(".")[0]
         return bool(module)

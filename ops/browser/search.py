@@ -22,7 +22,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.collections import at_least, at_most, between, starts_with
 from raftstorage.client.collections.declared import TEXTS
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.inspection.allowed_classes import COLLECTION_MODULES
+from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.proto.tids import parse_oid
 
 from .source import Source
@@ -93,7 +93,7 @@ class CollectionSearcher:
         """Search the collection `oid` as of transaction `at`."""
         with self._lock:
             if self._db is None:
-                self._db = open_database(self._source.storage, allowed=COLLECTION_MODULES)
+                self._db = open_database(self._source.storage, allowed=COLLECTION_CLASSES)
         with self._db.at(at) as connection:
             collection = connection.get(oid)
             try:

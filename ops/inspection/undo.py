@@ -17,7 +17,7 @@ from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError
 
-from .allowed_classes import COLLECTION_MODULES
+from .allowed_classes import COLLECTION_CLASSES
 from .log import printable
 from .pickle_reader import summarize
 
@@ -119,7 +119,7 @@ def _undo_part(
 ) -> tuple[bytes | None, dict[bytes, bytes]]:
     db = Database(
         storage,
-        classes=ClassResolver(allowed=None if resolve else COLLECTION_MODULES),
+        classes=ClassResolver(allowed=None if resolve else COLLECTION_CLASSES),
         cache_objects=DEFAULT_CACHE_OBJECTS,
         cache_bytes=0,
         pool_size=1,

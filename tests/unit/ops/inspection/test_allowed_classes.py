@@ -13,7 +13,7 @@ from raftstorage.client.collections.files.jsonl import dump_jsonl
 from raftstorage.client.objects.classes import ClassResolver
 from raftstorage.client.objects.serialize import Unpickler
 from raftstorage.ops.errors import CommandError
-from raftstorage.ops.inspection.allowed_classes import COLLECTION_MODULES
+from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.ops.inspection.undo import undo
 from ZODB.broken import Broken
 from ZODB.Connection import TransactionMetaData
@@ -69,12 +69,17 @@ def test_a_record_cannot_make_a_collection_import_a_module(tmp_path, monkeypatch
     collection = b"craftstorage.client.collections.collection\nCollection\n)\x81}V_of\nVnamed_by_record.C\nsb"
     add_member = b"(cpersistent\nPersistent\n)\x81" + pickle.ADDITEMS
     with suppress(AttributeError, TypeError):  # the collection has no other state
-        Unpickler(collection + add_member + b".", ClassResolver(allowed=COLLECTION_MODULES).find, id).load()
+        Unpickler(collection + add_member + b".", ClassResolver(allowed=COLLECTION_CLASSES).find, id).load()
     assert "named_by_record" not in sys.modules
 
 
-def test_a_function_is_allowed_only_by_its_name():
-    with pytest.raises(pickle.UnpicklingError, match="only its classes"):
-        ClassResolver(allowed=[__name__]).find(__name__, "store")
+def test_commands_allow_no_function_of_the_collection_modules():
+    find = ClassResolver(allowed=COLLECTION_CLASSES).find
+    for module in {name.rpartition(".")[0] for name in COLLECTION_CLASSES}:
+        assert all(isinstance(find(module, name), type) for name in vars(sys.modules[module]))
+
+
+def test_a_function_is_allowed_only_if_the_application_lists_it_or_its_package():
+    assert ClassResolver(allowed=[__name__]).find(__name__, "store") is store
     assert ClassResolver(allowed=[f"{__name__}.store"]).find(__name__, "store") is store
     assert issubclass(ClassResolver(allowed=[]).find("BTrees.check", "Printer"), Broken)
