@@ -1007,18 +1007,20 @@ class Lineage(_message.Message):
     def __init__(self, origin: _Optional[str] = ..., promoted: _Optional[int] = ..., other: _Optional[int] = ..., whole: _Optional[bool] = ..., oids: _Optional[int] = ..., without_ids: _Optional[bytes] = ...) -> None: ...
 
 class BlobChunk(_message.Message):
-    __slots__ = ("upload_id", "offset", "data", "crc32c", "restored")
+    __slots__ = ("upload_id", "offset", "data", "crc32c", "restored", "blob_size")
     UPLOAD_ID_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     CRC32C_FIELD_NUMBER: _ClassVar[int]
     RESTORED_FIELD_NUMBER: _ClassVar[int]
+    BLOB_SIZE_FIELD_NUMBER: _ClassVar[int]
     upload_id: bytes
     offset: int
     data: bytes
     crc32c: int
     restored: bool
-    def __init__(self, upload_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., restored: _Optional[bool] = ...) -> None: ...
+    blob_size: int
+    def __init__(self, upload_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., restored: _Optional[bool] = ..., blob_size: _Optional[int] = ...) -> None: ...
 
 class BlobStored(_message.Message):
     __slots__ = ("upload_id", "size")

@@ -205,7 +205,12 @@ class Upload:
 
     def _make_send(self, target: Replica, offset: int, chunk: Chunk) -> Send:
         message = pb.BlobChunk(
-            upload_id=self._upload_id, offset=offset, data=chunk.data, crc32c=chunk.crc32c, restored=self._restored
+            upload_id=self._upload_id,
+            offset=offset,
+            data=chunk.data,
+            crc32c=chunk.crc32c,
+            restored=self._restored,
+            blob_size=self._size,
         )
         return Send(target.address, Call("blob_chunk", message, size=len(chunk.data)), self._attempt)
 

@@ -6,6 +6,8 @@ packed data at their own pace, and so disagree about a database's size.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.engine.schema import metadata_bytes
 from raftstorage.node.replica.database import DatabaseDriver
@@ -18,7 +20,8 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import has_role
 
 #: A commit without new blobs may exceed the quota by this percentage, or by MIN_MARGIN_BYTES if that is more.
-#: Deleting content takes a commit, and frees space only with the next pack.
+#: Deleting content takes a commit, and frees space only with the next pack. Other commits can use up the margin,
+#: so a commit that makes its objects smaller gets a second margin.
 MARGIN_PERCENT, MIN_MARGIN_BYTES = 10, 1 << 20
 #: A refused transaction stays refused for this long, even if space becomes free. Otherwise a delayed copy of its
 #: request could commit after the client has reported the failure.
@@ -54,13 +57,15 @@ class QuotaGuard:
         self._refused_restore = (b"", 0.0)
 
     def check_chunk(self, caller: Caller, chunk: pb.BlobChunk) -> pb.Failure | None:
-        """Return a failure if a blob chunk does not fit."""
+        """Return a failure if a chunk does not fit, or if it starts a blob that does not fit."""
         if not self._catalog.rows[self._engine.number].quota:
             return None
         size = len(chunk.data)  # every access to the field copies the bytes
-        if not size or is_exempt(caller, restores=chunk.restored) or self._fits(size, has_blobs=True):
+        if not size or is_exempt(caller, restores=chunk.restored):
             return None
-        return self._build_failure()
+        if not chunk.offset:  # the start of a refused blob would occupy the free space until the upload expires
+            size = max(size, chunk.blob_size)
+        return None if self._fits(size, margins=0) else self._build_failure()
 
     def check_parts(self, caller: Caller, transaction_id: bytes, size: int, now: float) -> pb.Failure | None:
         """Return a failure if the first `size` bytes of a tenant's large transaction do not fit.
@@ -69,7 +74,7 @@ class QuotaGuard:
         """
         if not caller.is_scoped or self._coordinator.is_in_progress(transaction_id):
             return None
-        return self._check(transaction_id, size, now, has_blobs=False)
+        return self._check(transaction_id, size, now, margins=1)
 
     def admit(
         self,
@@ -90,12 +95,14 @@ class QuotaGuard:
         is_retry = self._coordinator.is_in_progress(transaction_id) and size <= self._admitted.get(
             transaction_id, size
         )
-        has_blobs = any(record.blob.upload_id and record.blob.size for record in records)
         if not is_retry:
             refused_tid, until = self._refused_restore
             if rest.tid > refused_tid and now < until:
                 return self._build_failure()
-            problem = self._check(transaction_id, size, now, has_blobs=has_blobs)
+            margins = 0 if any(record.blob.upload_id and record.blob.size for record in records) else 1
+            if margins and parts is None and not self._fits(size, margins=1) and self._is_shrinking(records):
+                margins = 2
+            problem = self._check(transaction_id, size, now, margins=margins)
             if rest.tid:
                 self._refused_restore = rest.tid, now + REFUSAL_SECONDS if problem else 0.0
             if problem:
@@ -106,20 +113,30 @@ class QuotaGuard:
         self._admitted[transaction_id] = size
         return None
 
-    def _check(self, transaction_id: bytes, size: int, now: float, *, has_blobs: bool) -> pb.Failure | None:
+    def _is_shrinking(self, records: list[pb.NewRecord]) -> bool:
+        """Return whether the records are smaller in total than the revisions that they replace."""
+        growth = 0
+        for record in records:
+            growth += len(record.data)
+            if any(record.base_serial):
+                with suppress(KeyError):
+                    growth -= self._engine.reader.data_size(record.oid, record.base_serial)
+        return growth < 0
+
+    def _check(self, transaction_id: bytes, size: int, now: float, *, margins: int) -> pb.Failure | None:
         if self._refused_until.get(transaction_id, now) <= now:
-            if self._fits(size, has_blobs=has_blobs):
+            if self._fits(size, margins=margins):
                 return None
             self._refused_until[transaction_id] = now + REFUSAL_SECONDS
             if len(self._refused_until) > MAX_REMEMBERED_REFUSALS:
                 del self._refused_until[next(iter(self._refused_until))]
         return self._build_failure()
 
-    def _fits(self, size: int, *, has_blobs: bool) -> bool:
+    def _fits(self, size: int, *, margins: int) -> bool:
         quota = self._catalog.rows[self._engine.number].quota
         if not quota:
             return True
-        limit = quota if has_blobs else quota + _margin(quota)
+        limit = quota + margins * _margin(quota)
         room = limit - self._used_bytes() - self._uploads.unapplied_bytes - size
         if self._admitted_bytes > room:
             self._prune_admitted()

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 import ZODB
+from persistent.list import PersistentList
 from raftstorage.client import QuotaExceeded
 from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.quota import MIN_MARGIN_BYTES, is_exempt
 from raftstorage.proto import storage_pb2 as pb
 from transaction.interfaces import TransientError
-from ZODB.blob import Blob
+from ZODB.blob import Blob, is_blob_record
 from ZODB.FileStorage import FileStorage
+from ZODB.POSException import UndoError
 
 from tests.support.wire import WireSession, chunk, commit
 from tests.unit.node.databases import Hosting, read, start_nodes, write
@@ -129,3 +132,70 @@ def test_a_restore_is_exempt_unless_a_tenant_runs_it(hosting, tmp_path):
 def test_the_default_database_cannot_have_a_quota(hosting):
     with pytest.raises(CatalogRefused, match="named database"):
         hosting.catalog.set_quota("1", QUOTA)
+
+
+def test_content_can_be_deleted_when_the_margin_is_used_up(hosting):
+    shop, count = hosting.database("shop"), 0
+    for size in (200_000, 20_000, 2000, 0):
+        with pytest.raises(QuotaExceeded):
+            while count := count + 1:
+                write(shop, **{f"page {count}": PersistentList([bytes(size)])})
+    hosting.catalog.set_quota("shop", status(hosting).bytes - MIN_MARGIN_BYTES)  # leaves not one byte
+    with shop.transaction() as connection:
+        del connection.root()["page 1"]
+    shop.pack(time.time() + 1)
+    write(shop, page=bytes(100_000))
+    hosting.catalog.set_quota("shop", 1)
+    with pytest.raises(QuotaExceeded):  # shrinking an object adds history, so it has a limit too
+        for size in range(99_999, 99_990, -1):
+            write(shop, page=bytes(size))
+
+
+def test_a_blob_that_cannot_fit_leaves_room_for_other_blobs(hosting, tmp_path):
+    shop = hosting.database("shop", blob_dir=str(tmp_path))
+    with pytest.raises(QuotaExceeded):
+        write(shop, film=Blob(bytes(2 * QUOTA)))
+    write(shop, picture=Blob(bytes(QUOTA // 2)))
+
+
+def test_the_size_follows_what_is_stored_through_a_random_history(hosting, tmp_path, rng):
+    hosting.catalog.set_quota("shop", 1 << 30)
+    shop = hosting.database("shop", blob_dir=str(tmp_path))
+
+    def stored_bytes():
+        """Add up the history that a client can read. An undo shares the blob of an earlier revision."""
+        total, blobs, overhead = 0, set(), 0
+        for each in shop.storage.iterator():
+            overhead += 400
+            for record in each:
+                total += len(record.data or b"")
+                if is_blob_record(record.data):
+                    blobs.add(Path(shop.storage.loadBlob(record.oid, record.tid)).read_bytes())
+        return total + sum(map(len, blobs)), overhead
+
+    def empty_size():
+        with shop.transaction() as connection:
+            connection.root().clear()
+            connection.root.end = True
+        shop.pack(time.time() + 1)
+        return status(hosting).bytes
+
+    initial_size = empty_size()
+    for _ in range(40):
+        action = rng.choice(["blob", "record", "both", "delete", "undo", "undo", "pack"])
+        size = rng.choice([10, 20_000, 300_000])
+        if action == "pack":
+            shop.pack(time.time() + 1)
+        with suppress(UndoError), shop.transaction() as connection:
+            if action in ("blob", "both"):
+                with connection.root().setdefault(rng.choice("ab"), Blob()).open("w") as file:
+                    file.write(rng.randbytes(size))
+            if action in ("record", "both"):
+                connection.root().setdefault(rng.choice("cd"), PersistentList())[:] = [bytes(size)]
+            elif action == "delete":
+                connection.root().pop(rng.choice("abcd"), None)
+            elif action == "undo" and (entries := shop.undoLog(0, 1)):
+                shop.undo(entries[0]["id"], connection.transaction_manager.get())
+        expected, overhead = stored_bytes()
+        assert 0 <= status(hosting).bytes - expected <= overhead, action
+    assert empty_size() == initial_size
