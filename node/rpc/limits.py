@@ -1,4 +1,4 @@
-"""Limits on the size of a request message, and on the calls and request memory of one tenant.
+"""Limits on the size of a request message, and on the calls and buffers of one tenant.
 
 A *tenant* consists of the callers that have only scoped roles, for the same set of databases.
 """
@@ -14,7 +14,7 @@ from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 MAX_REQUEST_BYTES = 64 << 10
 #: The size limit of a session's RequestBatch. Clients fill a batch with up to 8 MiB of requests.
 MAX_REQUEST_BATCH_BYTES = 9 << 20
-#: The memory that the incomplete and unhandled messages of one tenant may use.
+#: The memory that the unhandled requests and unread responses of one tenant may use.
 MAX_TENANT_BUFFER_BYTES = 128 << 20
 #: The tenants' buffers are measured each time that the server has buffered this many bytes.
 CHECK_INTERVAL_BYTES = 16 << 20
@@ -84,4 +84,6 @@ class TenantLimiter:
             for call in sorted(calls, key=lambda call: call.buffered_bytes()):
                 total += call.buffered_bytes()
                 if total > MAX_TENANT_BUFFER_BYTES:
-                    call.reset(f"its caller has more than {MAX_TENANT_BUFFER_BYTES} bytes of unhandled requests")
+                    call.reset(
+                        f"its caller's buffered requests and responses exceed {MAX_TENANT_BUFFER_BYTES} bytes"
+                    )

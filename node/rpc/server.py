@@ -87,11 +87,24 @@ class ServerCall(Call):
         self.tenant: Tenant | None = None
         #: True while the call's handler runs.
         self.is_served = False
+        #: Returns the size of the responses that the handler holds back until the call is writable.
+        self.queued_bytes: Callable[[], int] = lambda: 0
         self._peer = peer
 
     def buffered_bytes(self) -> int:
-        """Return the size of the messages that are incomplete, unread, or being handled."""
-        return self.stream.partial_bytes + self._unread_bytes + len(self._message_future.data or b"")
+        """Return the size of the unhandled requests, and of the responses that wait for the caller to read."""
+        stream = self.stream
+        size = stream.partial_bytes + self._unread_bytes + len(self._message_future.data or b"")
+        if not stream.local_closed and (stream.send_queue or self.connection.paused):
+            # The unsent end of a message keeps the whole message in memory.
+            size += self.queued_bytes() + sum(memoryview(each.obj).nbytes for each in stream.send_queue)
+        return size
+
+    def send_pieces(self, pieces: Iterable[bytes]) -> Awaitable[None]:
+        sent = super().send_pieces(pieces)
+        if self.tenant is not None and self.stream.send_queue:
+            self.connection.on_buffered(self.buffered_bytes())
+        return sent
 
     def discard_input(self) -> None:
         """Free the buffered messages, and ignore later messages."""
@@ -388,6 +401,8 @@ class Server:
         finally:
             call.task, call.is_served = None, False
             call.discard_input()
+            if call.tenant is not None and call.stream.send_queue:  # no limit counts a call that has ended
+                wire.reset(call.stream, ENHANCE_YOUR_CALM)
             wire.end_stream(call.stream, status_to_trailers(status))
             call.connection.flush()
 

@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from raftstorage.node.engine.engine import Engine
@@ -26,7 +27,7 @@ from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.service.database_names import readable_rows
 from raftstorage.node.service.read_handlers import Steps
 from raftstorage.node.service.responses import Handler, Responder
-from raftstorage.node.service.session import now
+from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.proto import storage_pb2 as pb
 
@@ -44,6 +45,8 @@ MAX_PARKED = Amount(50_000, 32 << 20)
 #: Parked reads that have become ready are served for at most SLICE_SECONDS at a time. If all of them belong to
 #: sessions with a full send queue, they are retried after RETRY_SECONDS.
 SLICE_SECONDS, RETRY_SECONDS = 0.005, 0.005
+#: Maximum number of long reads that run for tenants at once in one database. Each holds its incomplete response.
+MAX_TENANT_LONG_READS = 4
 
 #: Maximum number of pending read barriers, in total and per session.
 MAX_BARRIERS = 10_000
@@ -95,6 +98,7 @@ class ReadScheduler:
         self._parked = Share(budget)  # counts everything in `_by_deadline`, including completed reads
         self._due: deque[_ParkedRead] = deque()
         self._slice_scheduled = False
+        self._tenant_long_reads = 0
 
     @property
     def parked(self) -> Amount:
@@ -102,9 +106,31 @@ class ReadScheduler:
 
     def handler(self, find: Find) -> Handler:
         """Return a request handler that serves reads with `find`."""
-        return lambda request, responder: self.read(
-            find, request, responder, responder.session.can_queue_responses
-        )
+
+        def handle(request: Any, responder: Responder) -> asyncio.Future[None] | None:
+            session = responder.session
+            limited = partial(self._find_for_tenant, find, session) if session.is_tenant else find
+            return self.read(limited, request, responder, session.can_queue_responses)
+
+        return handle
+
+    def _find_for_tenant(
+        self, find: Find, session: ClientSession, engine: Engine, request: Any
+    ) -> pb.Event | Steps:
+        result = find(engine, request)
+        return result if isinstance(result, pb.Event) else self._run_in_turn(result, session)
+
+    def _run_in_turn(self, steps: Steps, session: ClientSession) -> Steps:
+        """Run a tenant's long read once fewer than MAX_TENANT_LONG_READS are running."""
+        while self._tenant_long_reads >= MAX_TENANT_LONG_READS:
+            yield
+            if session.closed:
+                return failure_event(pb.STOPPING, "the session has ended")
+        self._tenant_long_reads += 1
+        try:
+            return (yield from steps)
+        finally:
+            self._tenant_long_reads -= 1
 
     def read(
         self,

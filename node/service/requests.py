@@ -100,7 +100,9 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "read_transactions": RequestType(_reads(find.read_transactions), validation.check_read_transactions),
     "transaction_log": RequestType(_reads(find.transaction_log), validation.check_transaction_log),
     "size": RequestType(_reads(find.database_size)),
-    "read_barrier": RequestType(lambda node: node.barriers.handle, allows_direct=True),
+    "read_barrier": RequestType(
+        lambda node: node.barriers.handle, validation.check_read_barrier, allows_direct=True
+    ),
     "tier": RequestType(lambda node: node.tier.handle, check_tier, not_leader, max_bytes=1 << 20),
     "check_blob_store": RequestType(lambda node: node.tier.check_blob_store, check_blob_store),
     "leave": RequestType(lambda node: _leave),

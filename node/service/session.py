@@ -143,6 +143,7 @@ class ClientSession:
 
     def __init__(self, limits: SessionLimits, all_sessions: Sized = ((),)) -> None:
         self.caller = CALLER.get()
+        self.is_tenant = self.caller.is_scoped
         self.name = ""  # identifies the session to its direct streams; empty before the handshake
         #: The client's description for operators. It has no id before the handshake.
         self.client = Client()
@@ -255,6 +256,8 @@ class ClientSession:
         self._bytes += size
         if self._writer_wakeup is not None:
             self._wake_writer()
+        elif self.is_tenant and self._direct is not None:
+            self._direct.connection.on_buffered(size)
 
     def end(self, code: grpc.StatusCode, message: str) -> None:
         if not self.ended.done():

@@ -481,8 +481,10 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             )
         session = ClientSession(self._limits, self.shared.sessions)
         session.client.address = self._origin(context)
-        if isinstance(batches, ServerCall) and has_role(session.caller.roles, "writer"):
-            batches.stream.max_message_bytes = batch_size_limit(self._limits, self._level())
+        if isinstance(batches, ServerCall):
+            batches.queued_bytes = lambda: session.queued.bytes
+            if has_role(session.caller.roles, "writer"):
+                batches.stream.max_message_bytes = batch_size_limit(self._limits, self._level())
         handler = asyncio.current_task()
         if handler is not None:
             self._handlers.add(handler)

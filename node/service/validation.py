@@ -35,6 +35,7 @@ MAX_LOAD_MANY_OIDS = 1000
 MAX_FOLLOW = 10_000
 MAX_INTO = 100
 MAX_OIDS = 10_000
+MAX_WITNESSES = 100
 MAX_CHECKS = 1_000_000
 MAX_BATCH = 1024
 #: Maximum number of records and read checks in one request. A client cannot fit more into MAX_PART_BYTES, even if
@@ -169,6 +170,12 @@ def check_transaction_log(request: pb.TransactionLog) -> pb.Failure | None:
 
 def check_read_transactions(request: pb.ReadTransactions) -> pb.Failure | None:
     return _check_tids(request.start, request.stop, request.at_least)
+
+
+def check_read_barrier(request: pb.ReadBarrier) -> pb.Failure | None:
+    if len(request.witnesses) > MAX_WITNESSES:
+        return invalid(f"a read barrier may name at most {MAX_WITNESSES} witnesses, not {len(request.witnesses)}")
+    return None
 
 
 def check_allocate_oids(request: pb.AllocateOids) -> pb.Failure | None:

@@ -163,7 +163,7 @@ class Connection(asyncio.Protocol):
             stream.call.on_stream_event(kind, value)
 
     def on_buffered(self, size: int) -> None:
-        """Called when the receive buffers of the calls have grown by at most `size` bytes."""
+        """Called when the buffers of the calls have grown by at most `size` bytes."""
 
     def on_goaway(self, code: int, reason: str) -> None:
         """Handle a GOAWAY. Calls that the peer has accepted continue, unless the frame reports an error."""

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import grpc
 import pytest
 from raftstorage.node.rpc import limits
+from raftstorage.node.rpc.server import ServerCall
+from raftstorage.node.service import read_handlers, reads
 from raftstorage.node.service import server as node_server
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import client_access
@@ -49,6 +53,7 @@ def test_a_request_is_limited_by_its_kind_and_a_message_by_its_method(hosting):
         "at most 65536"
         in reader.call(commit={"transaction": bytes(100_000), "trace": "x" * 70_000}).failure.message
     )
+    assert "witnesses" in reader.call(read_barrier={"witnesses": [1] * 60_000}).failure.message
     status = hosting.channel(hosting.access("reader/a")).unary_unary("/raftstorage.v1.Admin/Status")
     for send in (lambda: reader.call(load_before={"oid": bytes(10 << 20)}), lambda: status(bytes(70_000))):
         with pytest.raises(grpc.RpcError) as error:
@@ -82,6 +87,45 @@ def test_a_tenant_that_buffers_too_much_loses_its_largest_call(hosting, monkeypa
     assert error.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     assert small.call(size=pb.Size()).HasField("size")
     assert unscoped.call(load_before={"oid": bytes(4 << 20)}).failure.reason == pb.INVALID
+
+
+def test_unread_responses_count_toward_a_tenants_buffers(hosting, monkeypatch):
+    writer = open_session(hosting, "writer/a")
+    for oid in range(4):
+        writer.call(commit=commit(records=[{"oid": oid.to_bytes(8), "data": bytes(250_000)}]))
+    monkeypatch.setattr(limits, "MAX_TENANT_BUFFER_BYTES", 4 << 20)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL_BYTES", 1 << 10)
+    was_reset, reset = threading.Event(), ServerCall.reset
+    monkeypatch.setattr(ServerCall, "reset", lambda call, reason: (reset(call, reason), was_reset.set()))
+    pages = [pb.Request(id=number, read_transactions={}) for number in range(10, 200)]
+    open_session(hosting, "reader/a").send(pb.RequestBatch(requests=pages).SerializeToString())
+    assert was_reset.wait(SECONDS)
+    assert len(writer.call(read_transactions={}).transactions.transactions) == 4
+
+
+def test_a_tenants_long_reads_take_turns(hosting, monkeypatch):
+    sessions = [open_session(hosting, "writer/a") for _ in range(reads.MAX_TENANT_LONG_READS + 2)]
+    tid = sessions[0].call(commit=commit(records=[{"oid": bytes(8), "data": b"large"}])).committed.tid
+    requested, running, counts = [], set(), []
+
+    def mock_steps(number):
+        running.add(number)
+        counts.append(len(running))
+        while len(requested) < len(sessions):
+            yield
+        running.remove(number)
+        return pb.Event(record={"serial": tid})
+
+    def mock_read(engine, request):
+        requested.append(request)
+        return mock_steps(len(requested))
+
+    monkeypatch.setattr(read_handlers, "LARGE_RECORD_BYTES", 1)
+    monkeypatch.setattr(read_handlers, "_large_serial", mock_read)
+    with ThreadPoolExecutor(len(sessions)) as pool:
+        events = pool.map(lambda each: each.call(load_serial={"oid": bytes(8), "serial": tid}), sessions)
+    assert {each.record.serial for each in events} == {tid}
+    assert max(counts) == reads.MAX_TENANT_LONG_READS
 
 
 def test_only_its_owner_or_a_writer_removes_a_subscription(hosting):
