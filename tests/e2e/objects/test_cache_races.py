@@ -69,7 +69,9 @@ def test_unchanged_objects_are_not_fetched_again(
 
     def visit() -> tuple[int, set[bytes]]:
         """Load all objects with a new client. Return its cache misses and the distinct values."""
-        storage = open_storage(cluster.addresses, cache_path=tmp_path / "cache", consistency="linearizable")
+        storage = open_storage(
+            cluster.addresses, cache_path=tmp_path / "cache", consistency="linearizable", warm_start=False
+        )
         storage.sync()
         found = {storage.load(oid)[0] for oid in oids}
         storage.close()
