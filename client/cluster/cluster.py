@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 from weakref import WeakMethod
 
 from prometheus_client import CollectorRegistry
@@ -76,6 +77,8 @@ from .tracing import CommitTracer
 _PROCESS_TOKEN = secrets.randbits(64)
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 CONNECT_WARNING_SECONDS = 3.0  # `open` logs a warning if no node is reachable after this time
 OTHER_SITE_TIMEOUT_SECONDS = 2.0  # how long `open` waits to learn if the other site was promoted
@@ -145,7 +148,8 @@ class Cluster:
         other_access: Access | None = None,
     ) -> None:
         directory = embedded_directory(addresses)
-        self._loop = shared_loop(runs_inline=directory is not None)
+        self._runs_inline = directory is not None
+        self._loop = shared_loop(self._runs_inline)
         limits = embedded_limits or {}
         if directory is None and limits:
             raise ValueError(
@@ -300,15 +304,15 @@ class Cluster:
             WrongCluster, ProtocolMismatch, NoSuchDatabase: The nodes refused this client. Raised without waiting.
             EmbeddedError: The embedded directory cannot be used.
         """
-        self._loop_ref = LoopRef()
+        self._loop_ref = LoopRef(self._runs_inline)
         try:
             if self._embedded is not None:
                 self._embedded.open(create=not self._read_only)
             deadline = time.monotonic() + timeout
             if since is not None:
-                run_in_loop(lambda: self._replicas.resume(since, history))
+                self.run_in_loop(lambda: self._replicas.resume(since, history))
                 self.invalidations.start(since, self._name)
-            run_in_loop(self._replicas.start)
+            self.run_in_loop(self._replicas.start)
             self._wait_for_first_node(deadline)
             wait = max(0.2, min(QUORUM_TIMEOUT_SECONDS, deadline - time.monotonic()))
             try:
@@ -319,9 +323,9 @@ class Cluster:
                 )
                 tid = Z64
             if since is None:
-                self.invalidations.start(run_in_loop(lambda: self._replicas.begin(tid)), self._name)
+                self.invalidations.start(self.run_in_loop(lambda: self._replicas.begin(tid)), self._name)
             else:
-                newest = max(tid, run_in_loop(self._replicas.max_applied_tid))
+                newest = max(tid, self.run_in_loop(self._replicas.max_applied_tid))
                 if newest < since:
                     raise CacheResumeFailed(f"no reachable replica has applied transaction {since.hex()}")
                 self.invalidations.wait_for(newest, DELIVERY_TIMEOUT_SECONDS)
@@ -338,7 +342,7 @@ class Cluster:
         )
         while True:
             self._replicas_changed.clear()
-            reached, is_probed = run_in_loop(
+            reached, is_probed = self.run_in_loop(
                 lambda: (self._replicas.has_connection(), self._replicas.is_other_site_probed())
             )
             now = time.monotonic()
@@ -354,13 +358,13 @@ class Cluster:
 
     def close(self) -> None:
         """Close all streams. Calls in progress, including `open`, raise ClientDisconnected. Idempotent."""
-        use = LoopRef()
+        use = LoopRef(self._runs_inline)
         try:
             self.invalidations.close()
             with self._leave_daemon():
                 self._closed = True
-                for task in run_in_loop(self._replicas.stop):
-                    await_in_loop(task, 10.0)
+                for task in self.run_in_loop(self._replicas.stop):
+                    await_in_loop(task, 10.0, self._runs_inline)
             if self._embedded is not None:
                 self._embedded.close()
         finally:
@@ -462,9 +466,13 @@ class Cluster:
 
         self._loop.call_soon_threadsafe(self._loop.call_later, seconds, call)
 
+    def run_in_loop(self, function: Callable[[], T]) -> T:
+        """Run a short, non-blocking function on this cluster's event loop, and return its result."""
+        return run_in_loop(function, self._runs_inline)
+
     def wake_loop(self) -> None:
         """Make the event loop run its scheduled calls. After `close`, the loop may have stopped."""
-        run_in_loop(lambda: None)
+        self.run_in_loop(lambda: None)
 
     def start(
         self, flow: Flow, epoch: int | None = None, step: Step | None = None
@@ -632,7 +640,7 @@ class Cluster:
             self._catch_up.defer_after = self.context.clock() + DEFERRAL_PAUSE_SECONDS
         elif not self._catch_up.is_needed:
             return True
-        if self._closed or in_loop_thread():
+        if self._closed or in_loop_thread(self._runs_inline):
             return False
         waiter: Waiter[bool] = Waiter()
         self._call_soon(partial(self._catch_up.start, waiter, is_deferred=is_deferred))
@@ -675,7 +683,7 @@ class Cluster:
         Use this after a change that has no tid, such as a pack.
         """
         deadline = time.monotonic() + timeout
-        addresses = run_in_loop(lambda: [replica.address for replica in self._replicas.table.connected()])
+        addresses = self.run_in_loop(lambda: [replica.address for replica in self._replicas.table.connected()])
         call = Call("read_barrier", pb.ReadBarrier())
         for answer in [self.post(address, call) for address in addresses]:
             try:
@@ -853,13 +861,13 @@ class Cluster:
 
     def describe_unreachable(self) -> str:
         """Return a list of the unreachable nodes and the reason for each, for use in an error message."""
-        return run_in_loop(
+        return self.run_in_loop(
             lambda: describe_disconnected(self._replicas.table) + self._replicas.describe_other_site()
         )
 
     def is_connected(self) -> bool:
         """Return whether any replica is connected."""
-        return bool(run_in_loop(self._replicas.table.connected))
+        return bool(self.run_in_loop(self._replicas.table.connected))
 
     def raise_if_refused(self) -> None:
         """Raise the nodes' refusal, such as NoSuchDatabase, if it has left this client without a connection.
@@ -867,7 +875,7 @@ class Cluster:
         This is for callers that wait for invalidations, and so send no request that could fail.
         """
         if self._replicas.refused:
-            run_in_loop(self._replicas.has_connection)
+            self.run_in_loop(self._replicas.has_connection)
 
     def is_replaced(self) -> bool:
         """Return whether a different cluster now runs at the addresses, and no original node is connected."""
@@ -876,7 +884,7 @@ class Cluster:
             replicas = self._replicas
             return not replicas.table.connected() and WrongCluster in map(type, replicas.refused.values())
 
-        return run_in_loop(check)
+        return self.run_in_loop(check)
 
     def leader_address(self) -> str | None:
         """Return the leader's address, or None if the client is not connected to a leader."""
@@ -885,7 +893,7 @@ class Cluster:
             leader = self._replicas.table.leader()
             return leader.address if leader is not None and leader.connected else None
 
-        return run_in_loop(find)
+        return self.run_in_loop(find)
 
 
 class _PipeWaiter(Waiter[tuple[pb.Event, str]]):

@@ -139,14 +139,14 @@ class EmbeddedDirectory:
     def open(self, *, create: bool) -> None:
         """Wait until the directory is usable. Raises EmbeddedError or DirectoryInUse if it cannot be opened."""
         self._create = create
-        await_in_loop(self.find())
+        await_in_loop(self.find(), runs_inline=True)
 
     def close(self) -> None:
         """Release the directory. Raises OSError if closing the node fails.
 
         The last storage in the process stops the node, which writes everything to disk and unlocks the directory.
         """
-        await_in_loop(self._release())
+        await_in_loop(self._release(), runs_inline=True)
 
     @contextmanager
     def waiting_for_daemon_exit(self) -> Iterator[None]:

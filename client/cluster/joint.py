@@ -14,7 +14,7 @@ from raftstorage.client.routing.retry import Call, error_after_send
 from raftstorage.proto import storage_pb2 as pb
 
 from .cluster import Cluster
-from .loop import Waiter, run_in_loop
+from .loop import Waiter
 from .runner import FlowRunner
 
 
@@ -60,7 +60,7 @@ def commit_jointly(participants: Sequence[Participant]) -> bytes:
 
 def _commit(participants: Sequence[Participant], trace: str) -> bytes:
     attempt, started = _Attempt(participants, trace), time.perf_counter()
-    run_in_loop(attempt.start)
+    participants[0].cluster.run_in_loop(attempt.start)
     attempt.decided.wait(None)  # every flow has its own deadline
     outcome = attempt.outcome
     for each, committed, address, epoch in attempt.responses:

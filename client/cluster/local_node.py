@@ -73,7 +73,7 @@ class LocalNode:
 
     def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
         """Return the path, size and CRC32C of a blob that has its own file, or None if it must be downloaded."""
-        return run_in_loop(lambda: self._replicas.blob_file(oid, serial))
+        return run_in_loop(lambda: self._replicas.blob_file(oid, serial), runs_inline=True)
 
     def _call(self, send: Callable[[Waiter[pb.Event | None]], None], timeout: float) -> pb.Event | None:
         """Run `send` on the event loop, inline if possible. Raises OSError if no response arrives."""

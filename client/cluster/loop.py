@@ -1,6 +1,8 @@
-"""The event loop that all storages in a process share, and helpers for threads that wait for its results.
+"""The event loops that the storages in a process share, and helpers for threads that wait for their results.
 
-One shared loop is cheaper than a thread per storage. The loop's thread exists only while a storage is open.
+A shared loop is cheaper than a thread per storage. Clients of clusters share one loop, which can be uvloop's.
+Embedded databases share another, selected with `runs_inline`, whose callbacks application threads can run
+themselves. A loop's thread exists only while one of its storages is open.
 """
 
 from __future__ import annotations
@@ -41,39 +43,90 @@ SHUTDOWN_TIMEOUT_SECONDS = 5.0
 GREENLET_POLL_SECONDS = 0.1
 
 _lock = threading.RLock()  # reentrant: a signal handler may close a storage while its thread closes another
-_loop: asyncio.AbstractEventLoop | None = None
 _pid = os.getpid()
-_thread_id = 0  # id of the loop thread, or 0 if the loop is not running
-_thread_count = 0  # loop threads started so far; a new one may start before the previous one exits
-_latest_thread: Thread | None = None
-_run_lock = native_lock()  # held by the thread that runs the loop
-_running_number = 0  # sequence number of the thread that runs the loop
-_refs: set[LoopRef] = set()
-_stop_tasks: set[asyncio.Task[None] | None] = set()
+_runners: dict[bool, _LoopRunner] = {}  # by `runs_inline`
+_thread_ids: dict[int, asyncio.AbstractEventLoop] = {}  # the threads that are running a loop
 _exiting = False
 _uses_greenlets = False  # whether gevent has replaced threads with greenlets
 
 
-def shared_loop(runs_inline: bool = False) -> asyncio.AbstractEventLoop:
-    """Return the process's client event loop, which runs while at least one `LoopRef` is held.
+class _LoopRunner:
+    """An event loop, and the thread that runs it while it has references."""
 
-    The first call creates the loop. If it passes `runs_inline`, for a storage with an in-process node, application
-    threads can run the loop's callbacks inline.
-    """
-    global _loop
+    def __init__(self, runs_inline: bool) -> None:
+        self.loop = new_event_loop(runs_inline)
+        self._refs: set[LoopRef] = set()
+        self._thread_count = 0  # threads started so far; a new one may start before the previous one exits
+        self._latest_thread: Thread | None = None
+        self._run_lock = native_lock()  # held by the thread that runs the loop
+        self._running_number = 0  # sequence number of the thread that runs the loop
+        self._stop_tasks: set[asyncio.Task[None] | None] = set()
+
+    def add_ref(self, ref: LoopRef) -> None:
+        with _lock:
+            if not self._refs:
+                run = partial(self._run, self._thread_count + 1)
+                self._latest_thread = start_thread(run, "raftstorage-client")
+                self._thread_count += 1
+            self._refs.add(ref)
+
+    def remove_ref(self, ref: LoopRef) -> bool:
+        """Remove a reference, and return whether it was held."""
+        with _lock:
+            if ref not in self._refs:
+                return False
+            self._refs.remove(ref)
+            thread, number = None if self._refs else self._latest_thread, self._thread_count
+            if thread is not None:
+                self.loop.call_soon_threadsafe(lambda: self.loop.create_task(self._stop(number)))
+        if thread is not None:
+            thread.join()
+        return True
+
+    def _run(self, number: int) -> None:
+        block_exit_signals()
+        with self._run_lock:
+            thread_id = threading.get_ident()
+            self._running_number, _thread_ids[thread_id] = number, self.loop
+            asyncio.set_event_loop(self.loop)
+            try:
+                self.loop.run_forever()
+            finally:
+                _thread_ids.pop(thread_id, None)  # the id may be reused by another thread
+
+    async def _stop(self, number: int) -> None:
+        """Stop thread `number` when no tasks are left, or as soon as a new thread is waiting to run the loop."""
+        loop, me = self.loop, asyncio.current_task()
+        self._stop_tasks.add(me)
+        # the previous loop thread has to exit first
+        while self._running_number != number:  # noqa: ASYNC110
+            await asyncio.sleep(0.0005)
+        deadline = loop.time() + SHUTDOWN_TIMEOUT_SECONDS
+        while not self._refs and (tasks := asyncio.all_tasks() - self._stop_tasks) and loop.time() < deadline:
+            await asyncio.wait(tasks, timeout=0.1, return_when=asyncio.FIRST_COMPLETED)
+        self._stop_tasks.discard(me)
+        loop.stop()
+
+
+def _get_runner(runs_inline: bool) -> _LoopRunner:
     if _pid != os.getpid():
         _reset_after_fork()  # uWSGI forks without running Python's fork hooks
     with _lock:
-        if _loop is None:
-            _loop = new_event_loop(runs_inline)
-        return _loop
+        if runs_inline not in _runners:
+            _runners[runs_inline] = _LoopRunner(runs_inline)
+        return _runners[runs_inline]
+
+
+def shared_loop(runs_inline: bool = False) -> asyncio.AbstractEventLoop:
+    """Return one of the process's two client event loops, which runs while at least one `LoopRef` is held."""
+    return _get_runner(runs_inline).loop
 
 
 class LoopRef:
-    """A reference that keeps the shared event loop running until `release` is called."""
+    """A reference that keeps a shared event loop running until `release` is called."""
 
-    def __init__(self) -> None:
-        global _latest_thread, _thread_count, _uses_greenlets
+    def __init__(self, runs_inline: bool = False) -> None:
+        global _uses_greenlets
         if is_eventlet_patched():
             raise ThreadsReplaced(
                 "eventlet.monkey_patch() has replaced threads with greenlets, but the client needs "
@@ -81,64 +134,27 @@ class LoopRef:
                 "eventlet.monkey_patch(thread=False)"
             )
         _uses_greenlets = is_gevent_patched()
-        loop = shared_loop()
+        self._runner = _get_runner(runs_inline)
+        self._pid = _pid
         self._awake = GeventKeepAlive()
-        with _lock:
-            if not _refs:
-                _latest_thread = start_thread(
-                    partial(_run, loop, _run_lock, _thread_count + 1), "raftstorage-client"
-                )
-                _thread_count += 1
-            _refs.add(self)
+        self._runner.add_ref(self)
 
     def release(self) -> None:
         """Release the reference. Releasing the last reference waits for the loop thread to exit. Idempotent."""
-        with _lock:
-            if self not in _refs:
-                return
-            _refs.remove(self)
-            thread = None if _refs else _latest_thread
-            if thread is not None:
-                loop = shared_loop()
-                number = _thread_count
-                loop.call_soon_threadsafe(lambda: loop.create_task(_stop(loop, number)))
-        if thread is not None:
-            thread.join()
-        self._awake.close()
+        if self._pid == os.getpid() and self._runner.remove_ref(self):
+            self._awake.close()
 
 
-def _run(loop: asyncio.AbstractEventLoop, run_lock: _thread.LockType, number: int) -> None:
-    global _running_number, _thread_id
-    block_exit_signals()
-    with run_lock:
-        _running_number, _thread_id = number, threading.get_ident()
-        asyncio.set_event_loop(loop)
-        try:
-            loop.run_forever()
-        finally:
-            _thread_id = 0  # the id may be reused by another thread
-
-
-async def _stop(loop: asyncio.AbstractEventLoop, number: int) -> None:
-    """Stop loop thread `number` when no tasks are left, or as soon as a new thread is waiting to run the loop."""
-    me = asyncio.current_task()
-    _stop_tasks.add(me)
-    # the previous loop thread has to exit first
-    while _running_number != number:  # noqa: ASYNC110
-        await asyncio.sleep(0.0005)
-    deadline = loop.time() + SHUTDOWN_TIMEOUT_SECONDS
-    while not _refs and (tasks := asyncio.all_tasks() - _stop_tasks) and loop.time() < deadline:
-        await asyncio.wait(tasks, timeout=0.1, return_when=asyncio.FIRST_COMPLETED)
-    _stop_tasks.discard(me)
-    loop.stop()
-
-
-def in_loop_thread() -> bool:
+def in_loop_thread(runs_inline: bool = False) -> bool:
     """Return whether the calling thread is running the loop, possibly inline.
 
     If so, it must not wait for the loop.
     """
-    return threading.get_ident() == _thread_id or (isinstance(_loop, InlineEventLoop) and _loop.is_running_inline)
+    if (runner := _runners.get(runs_inline)) is None:
+        return False
+    if isinstance(runner.loop, InlineEventLoop) and runner.loop.is_running_inline:
+        return True
+    return _thread_ids.get(threading.get_ident()) is runner.loop
 
 
 class Result(Protocol[C]):
@@ -159,7 +175,7 @@ class Waiter(Generic[T]):
     __slots__ = ("_error", "_result", "_wakeup", "done")
 
     def __init__(self) -> None:
-        if threading.get_ident() == _thread_id:
+        if threading.get_ident() in _thread_ids:
             raise RuntimeError("a storage must not be used in the client's loop thread")
         self._wakeup: _thread.LockType | None = None  # created only if a thread has to block
         self._result: T | None = None
@@ -229,11 +245,11 @@ class CallbackResult:
         self._callback(None)
 
 
-def run_in_loop(function: Callable[[], T]) -> T:
+def run_in_loop(function: Callable[[], T], runs_inline: bool = False) -> T:
     """Run a short, non-blocking function on the loop, and return its result."""
-    if in_loop_thread():
+    if in_loop_thread(runs_inline):
         return function()
-    ref = LoopRef()
+    ref = LoopRef(runs_inline)
     try:
         waiter: Waiter[T] = Waiter()
 
@@ -243,13 +259,13 @@ def run_in_loop(function: Callable[[], T]) -> T:
             except BaseException as error:
                 waiter.set_error(error)
 
-        shared_loop().call_soon_threadsafe(call)
+        shared_loop(runs_inline).call_soon_threadsafe(call)
         return waiter.wait(None)
     finally:
         ref.release()
 
 
-def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None, runs_inline: bool = False) -> T:
     """Run the coroutine `work` on the running loop, and return its result.
 
     Raises TimeoutError after `timeout` seconds, without cancelling the coroutine.
@@ -262,26 +278,26 @@ def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None) ->
         except BaseException as error:
             waiter.set_error(error)
 
-    loop = shared_loop()
+    loop = shared_loop(runs_inline)
     tasks: list[asyncio.Task[None]] = []  # the loop holds only weak references to tasks
     loop.call_soon_threadsafe(lambda: tasks.append(loop.create_task(run())))
     return waiter.wait(timeout)
 
 
 def _reset_after_fork() -> None:
-    """Replace the loop in a forked child.
+    """Replace the loops in a forked child.
 
-    The inherited loop has no thread here and shares its selector with the parent, so it must be neither used nor
+    An inherited loop has no thread here and shares its selector with the parent, so it must be neither used nor
     garbage-collected.
     """
-    global _lock, _loop, _pid, _thread_id, _latest_thread, _run_lock
+    global _lock, _pid
     if _pid == os.getpid():
         return
     _pid = os.getpid()
-    _inherited.append((_loop, _refs.copy(), _latest_thread))
-    _lock, _loop, _thread_id, _latest_thread, _run_lock = threading.RLock(), None, 0, None, native_lock()
-    _refs.clear()
-    _stop_tasks.clear()
+    _inherited.extend(_runners.values())
+    _lock = threading.RLock()
+    _runners.clear()
+    _thread_ids.clear()
 
 
 def _at_exit() -> None:

@@ -9,7 +9,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.cluster.cluster import Cluster
-from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.retry import Call
 from raftstorage.ops.tier.errors import Fenced, NodeCannotRead, TierError
@@ -132,7 +131,7 @@ class TierCluster:
     def _check_nodes(self, request: pb.CheckBlobStore) -> dict[str, pb.TierReply]:
         call = Call("check_blob_store", request)
         table = self.connection.context.table
-        addresses = run_in_loop(lambda: [replica.address for replica in table.connected()])
+        addresses = self.connection.run_in_loop(lambda: [replica.address for replica in table.connected()])
         deadline = time.monotonic() + CHECK_TIMEOUT_SECONDS
         replies = {}
         for address, waiter in [(address, self.connection.post(address, call)) for address in addresses]:

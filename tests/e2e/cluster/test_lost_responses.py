@@ -13,7 +13,6 @@ from raftstorage.client import AccessDenied, CommitOutcomeUnknown, errors
 from raftstorage.client.cluster.direct import DirectStream, DirectStreamPool
 from raftstorage.client.cluster.embedded_transport import LocalReplicas
 from raftstorage.client.cluster.invalidations import InvalidationQueue
-from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.session import Connection
 from raftstorage.client.routing.retry import Call, Send
 from raftstorage.client.storage.tpc import ActiveTransaction
@@ -131,7 +130,9 @@ def test_commit_is_applied_once_and_reported_correctly(
     def on_fault() -> None:
         broken.append(point)
         if ends:
-            run_in_loop(lambda: storage.cluster._replicas.fail(errors.AccessDenied("this certificate is too old")))
+            storage.cluster.run_in_loop(
+                lambda: storage.cluster._replicas.fail(errors.AccessDenied("this certificate is too old"))
+            )
 
     def change() -> bytes:
         with pytest.MonkeyPatch.context() as patch:

@@ -163,8 +163,8 @@ class Programs:
             secrets: _module_with(secrets, token_hex=lambda size: os.urandom(size).hex()),
             random: _module_with(random, Random=lambda: random.Random(seeds.random())),
             loop.shared_loop: lambda runs_inline=False: self.current.loop,
-            loop.LoopRef: lambda: SimpleNamespace(release=lambda: None),
-            loop.in_loop_thread: lambda: not isinstance(getcurrent(), SimThread),
+            loop.LoopRef: lambda runs_inline=False: SimpleNamespace(release=lambda: None),
+            loop.in_loop_thread: lambda runs_inline=False: not isinstance(getcurrent(), SimThread),
             environment: lambda *given: environment(*given, clock=now),  # type: ignore[misc]
             session.dial: lambda address, access: self.current.dial(address),
             metrics_module.Metrics: lambda name, registry: shared,

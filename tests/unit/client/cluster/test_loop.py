@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import threading
 
 import pytest
 from raftstorage.client.cluster import loop
+from raftstorage.proto.util.event_loop import InlineEventLoop
+from ZODB import DB
 
 from tests.unit.conftest import FakeCluster
 
@@ -49,6 +52,19 @@ def test_threads_exit_with_the_last_storage_and_start_with_the_next(cluster: Fak
         [sys.executable, "-c", THREADS, cluster.addresses], capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stdout) == (0, 3 * "the storage is closed True\n"), done.stderr
+
+
+def test_an_embedded_database_commits_in_the_calling_thread_after_a_cluster_was_opened(
+    cluster: FakeCluster, open_storage, db_address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remote, embedded = open_storage(cluster.addresses), open_storage(db_address)
+    threads, run_inline = set(), InlineEventLoop.run_inline
+    monkeypatch.setattr(
+        InlineEventLoop, "run_inline", lambda *call: (threads.add(threading.get_ident()), run_inline(*call))
+    )
+    DB(embedded).close()  # commits the root object
+    assert threading.get_ident() in threads
+    assert not isinstance(remote.cluster.run_in_loop(asyncio.get_running_loop), InlineEventLoop)
 
 
 def test_loop_restarts_while_it_is_stopping() -> None:

@@ -193,5 +193,5 @@ def test_an_embedded_storage_that_waits_for_an_owner_logs_no_missing_leader(
             patch.setattr(replicas.table.leader(), "connected", False)
             replicas._check()
 
-    run_in_loop(run_check)
+    run_in_loop(run_check, runs_inline=True)
     assert "no leader" not in caplog.text

@@ -53,7 +53,7 @@ def sharing(*words: str) -> Iterator[Sharer]:
 
 def _timers() -> int:
     """Return the number of timers that will wake the event loop."""
-    return sum(not timer.cancelled() for timer in vars(shared_loop())["_scheduled"])
+    return sum(not timer.cancelled() for timer in vars(shared_loop(runs_inline=True))["_scheduled"])
 
 
 def main() -> None:
@@ -76,7 +76,7 @@ def main() -> None:
             case ["here"]:
                 print(db.storage.cluster.local_node is not None, flush=True)
             case ["timers"]:
-                print(run_in_loop(_timers), flush=True)
+                print(run_in_loop(_timers, runs_inline=True), flush=True)
             case ["close"]:
                 db.close()
                 print(os.getpid(), flush=True)

@@ -10,7 +10,6 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
-from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.commands.sites import EXIT_NO_RESPONSE, _promote_secondary
@@ -364,7 +363,7 @@ def test_site_gets_its_id_after_the_replicator_has_connected(sites: Sites, stora
     replicas = site._replicas
     name, replicas.history = site.history, ""
     (connection,) = replicas.connections.values()
-    run_in_loop(lambda: replicas.on_event(connection, pb.Event(leader=site.site.leader)))
+    site.run_in_loop(lambda: replicas.on_event(connection, pb.Event(leader=site.site.leader)))
     reserve_as_secondary(secondary, "there:1")
     for _ in range(2):
         Replicator(site, secondary, "there:1").begin()
