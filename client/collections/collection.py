@@ -364,18 +364,17 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
             return True
         if self._pending_members:
             return False
-        if found is None:
-            indexing.register_invalidated()
         index, changed = self._indexes[self._key or ""], indexing.changed_members(self._id)
 
         def record_key(by_key: dict[Key, dict[int, Any]], obj: Any) -> None:
-            if (member_id := int.from_bytes(obj._p_oid)) in changed:
-                by_key.setdefault(index.indexed_value(state_of(obj)), {})[member_id] = obj
+            by_key.setdefault(index.indexed_value(state_of(obj)), {})[id(obj)] = obj
 
         try:
-            if found in changed:  # keys are unique, so the result is valid if this member still has the key
-                return bool(index.indexed_value(state_of(changed[found])) == key)
-            claimants = indexing.watcher.summarize((self._id, self._key), record_key).get(key, {})
+            if found is not None:  # keys are unique, so the result is valid if this member still has the key
+                return found not in changed or bool(index.indexed_value(state_of(changed[found])) == key)
+            attribute = index.attributes[0] if len(index.attributes) == 1 else None
+            watcher = indexing.get_watcher((self._id, self._key), attribute)
+            claimants = watcher.summarize(changed.values(), record_key).get(key, {})
             return all(index.indexed_value(state_of(member)) != key for member in claimants.values())
         except TypeError:  # A changed key may refer to an object that has no id yet.
             return False

@@ -15,7 +15,6 @@ from typing import Any
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.change_watcher import is_changed
 from raftstorage.client.objects.field_defaults import add_missing_defaults
 from raftstorage.client.objects.index_state import entries_of, state_of
 
@@ -97,17 +96,19 @@ class _InitialStates:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         # Objects with unsaved changes have no record to read their initial state from.
-        copies, new = (
-            connection.indexing.watcher.summarize(_InitialStates, self._copy_state),
-            connection.new_objects,
-        )
+        watcher, new = connection.indexing.get_watcher(_InitialStates), connection.new_objects
+        copies = watcher.summarize(connection.registered, self._copy_state, self._may_be_inspected)
         self._unsaved: dict[bytes, dict[str, Any]] = {
-            oid: state for oid, (obj, state) in copies.items() if oid in new or is_changed(obj)
+            oid: state for oid, (obj, state) in copies.items() if oid in new or obj._p_changed
         }
 
+    def _may_be_inspected(self, obj: Any) -> bool:
+        if obj._p_oid in self._connection.new_objects:  # it may become a member
+            return hasattr(obj, "__dict__")
+        return obj._p_oid in self._connection.index_state.by_oid or is_multivalued(obj)
+
     def _copy_state(self, copies: dict[bytes, Any], obj: Any) -> None:
-        if obj._p_oid in self._connection.index_state.by_oid or is_multivalued(obj):
-            copies[obj._p_oid] = obj, {name: _copy_container(value) for name, value in state_of(obj).items()}
+        copies[obj._p_oid] = obj, {name: _copy_container(value) for name, value in state_of(obj).items()}
 
     def state_of(self, member: Any) -> dict[str, Any]:
         """Return the initial attributes of a member, with the initial contents of its persistent lists."""
@@ -118,7 +119,7 @@ class _InitialStates:
     def _initial_value(self, value: Any) -> Any:
         if type(value) in SCALAR_TYPES or not isinstance(value, PersistentList | PersistentMapping):
             return value
-        if value._p_jar is not self._connection or not (is_changed(value) or value._p_oid in self._unsaved):
+        if value._p_jar is not self._connection or not (value._p_changed or value._p_oid in self._unsaved):
             return value
         initial = PersistentList(self._attributes_of(value)["data"])
         initial._p_oid = value._p_oid  # An index without `each` compares the container by its id.
@@ -128,7 +129,7 @@ class _InitialStates:
         unsaved = self._unsaved.get(obj._p_oid)
         if unsaved is not None:
             return unsaved
-        if not is_changed(obj):
+        if not obj._p_changed:
             return state_of(obj)
         stored, read_state = self._connection.reader.make_ghost_and_loader(self._connection.load(obj._p_oid)[0])
         stored.__setstate__(add_missing_defaults(stored, read_state()))

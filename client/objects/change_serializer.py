@@ -14,7 +14,6 @@ from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..zodb import POSException, blob
-from .change_watcher import is_changed, mark_saved
 from .error_context import foreign_object_error, format_object
 from .field_defaults import release_defaults
 from .index_update import IndexingConnection
@@ -88,7 +87,7 @@ class ChangeSerializer:
         connection, oid = self._connection, obj._p_oid
         if obj._p_jar is not connection:
             raise foreign_object_error(obj, connection)
-        if oid not in self._modified and (oid in self._stored or not (oid in self._new or is_changed(obj))):
+        if oid not in self._modified and (oid in self._stored or not (oid in self._new or obj._p_changed)):
             return
         if is_collection(obj):
             connection.indexing.update_from([obj], 0)  # adds the members of a collection that was just discovered
@@ -99,7 +98,7 @@ class ChangeSerializer:
             connection.strict_checker.record_store(obj)
         file = None
         if issubclass(type(obj), blob.Blob) and (file := self._find_blob_file(obj)) is None:
-            mark_saved(obj)  # a blob has no state except its data, which is unchanged
+            obj._p_changed = False  # a blob has no state except its data, which is unchanged
         else:
             connection.cache[oid] = obj
             connection.cache.update_object_size_estimation(oid, len(record))

@@ -1,90 +1,120 @@
 """Finds the objects that a transaction has changed again since a lookup or a query last examined them.
 
-A persistent object reports only its first change, so each lookup and query would have to examine every changed
-object. In a large transaction, an examined object is therefore *watched*: its state is switched from "changed" to
-"sticky". The cache still cannot evict the object, and its next change is reported again. The connection's list of
-registered objects thus becomes a log, in which each reader keeps a position.
+A persistent object reports only its first change, and never a change to a plain list. Computing the index keys of
+all changed objects for each query would be slow, so a watcher compares their attributes with copies instead.
+Resetting `_p_changed` would avoid even that, but applications rely on the flag.
 
-A commit or savepoint ignores these positions, and examines every object once more.
+A commit or savepoint uses no watcher, and examines every object once more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Sequence, ValuesView
+from datetime import date, datetime
+from decimal import Decimal
+from itertools import compress, islice, repeat
+from operator import ne
+from typing import Any
 
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 
-if TYPE_CHECKING:
-    from .index_state_table import IndexStateTable
-    from .interfaces import ObjectWriter
-
-#: Up to this number of changed objects, all are examined each time, which also finds changes to plain lists.
+#: Up to this number of changed objects, all are examined each time, and no copies are made.
 MAX_UNWATCHED_OBJECTS = 50
+#: Containers that are nested more deeply, as in a cycle, are compared by identity.
+MAX_COPY_DEPTH = 4
 
+#: The types whose equal values have equal index keys.
+_VALUE_TYPES = frozenset({str, int, float, bool, type(None), bytes, date, datetime, Decimal})
 
-def is_changed(obj: Any) -> bool:
-    """Return whether an object has unsaved changes. Unlike `_p_changed`, this is true for a watched object."""
-    return bool(obj._p_changed or getattr(obj, "_p_sticky", False))
-
-
-def mark_saved(obj: Any) -> None:
-    """Mark a changed or watched object as unchanged."""
-    if getattr(obj, "_p_sticky", False):
-        obj._p_sticky = False
-    obj._p_changed = False
+#: Changed objects. New entries are only ever appended.
+ChangeLog = Sequence[Any] | ValuesView[Any]
 
 
 class ChangeWatcher:
-    """The positions of the readers of one connection's registered objects. Any hashable value names a reader."""
+    """One reader's position in a log of changed objects, and copies of the attributes that it has examined.
 
-    def __init__(self, connection: ObjectWriter, index_state: IndexStateTable) -> None:
-        self._connection = connection
-        self._index_state = index_state
-        self._positions: dict[Hashable, int] = {}
-        self._summaries: dict[Hashable, dict[Any, Any]] = {}
-        self._end = 0  # the highest position of any reader
-        self._examined: dict[int, Any] = {}  # the objects before `_end`, by identity
+    Args:
+        attribute: The only attribute that matters to the reader, or None if all do.
+    """
 
-    def count_objects(self) -> int:
-        """Return about how many different objects are registered."""
-        return len(self._examined) + len(self._connection.registered) - self._end
+    def __init__(self, attribute: str | None = None) -> None:
+        self._attribute = attribute
+        self._position = 0
+        self._summary: dict[Any, Any] = {}
+        # Each table is keyed by the identity of the objects, and has the same order.
+        self._objects: dict[int, Any] = {}
+        self._attributes: dict[int, dict[str, Any]] = {}
+        self._copies: dict[int, Any] = {}
 
-    def position(self, reader: Hashable) -> int:
-        """Return the position of the first registered object that a reader must examine."""
-        return self._positions.get(reader, 0)
+    def find_changed(self, log: Any) -> list[Any]:
+        """Return the objects that differ from their copies, followed by the new entries of a `ChangeLog`."""
+        added = list(islice(reversed(log), len(log) - self._position))
+        try:
+            return [*self._compare(), *reversed(added)]
+        except Exception:  # A new value, such as a numpy array, may refuse to be compared.
+            return list(log)
 
-    def advance(self, reader: Hashable) -> None:
-        """Record that a reader has examined all registered objects."""
-        registered: Any = self._connection.registered
-        if len(registered) <= MAX_UNWATCHED_OBJECTS:
+    def _compare(self) -> Iterable[Any]:
+        if self._attribute is None:
+            current: Iterable[Any] = map(vars, self._objects.values())
+        else:
+            current = map(dict.get, self._attributes.values(), repeat(self._attribute))
+        return compress(self._objects.values(), map(ne, self._copies.values(), current))
+
+    def advance(self, log: ChangeLog, examined: Iterable[Any]) -> None:
+        """Record that the reader has reached the end of the log, and copy the objects that matter to it."""
+        if len(log) <= MAX_UNWATCHED_OBJECTS:
             return
-        for obj in registered[self._end :]:
-            self._examined[id(obj)] = obj
-            if obj._p_changed and self._is_watchable(obj):
-                try:
-                    obj._p_changed = False
-                finally:  # an interrupt must not leave the object unchanged
-                    obj._p_sticky = True
-        self._positions[reader] = self._end = len(registered)
+        for obj in examined:
+            if (attributes := getattr(obj, "__dict__", None)) is not None:
+                key, copy = id(obj), _copy(attributes.get(self._attribute) if self._attribute else attributes)
+                self._objects[key], self._attributes[key], self._copies[key] = obj, attributes, copy
+        self._position = len(log)
 
-    def summarize(self, reader: Hashable, update: Callable[[dict[Any, Any], Any], None]) -> dict[Any, Any]:
-        """Return a reader's dictionary, after calling `update` with it for each object that may have changed."""
-        summary = self._summaries.setdefault(reader, {})
-        for obj in self._connection.registered[self.position(reader) :]:
-            update(summary, obj)
-        self.advance(reader)
-        return summary
+    def expire(self, obj: Any) -> None:
+        """Report an object as changed even if it equals its copy, because the reader has seen another state."""
+        if id(obj) in self._copies:
+            self._copies[id(obj)] = object()
 
-    def clear(self) -> None:
-        """Stop watching, because the registered objects have been saved or are being discarded."""
-        for obj in self._examined.values():
-            if getattr(obj, "_p_sticky", False):
-                obj._p_sticky = False
-        self._positions, self._summaries, self._end, self._examined = {}, {}, 0, {}
+    def summarize(
+        self,
+        log: ChangeLog,
+        update: Callable[[dict[Any, Any], Any], None],
+        matters: Callable[[Any], bool] = lambda obj: True,
+    ) -> dict[Any, Any]:
+        """Return the reader's dictionary, after calling `update` with it for each changed object that matters."""
+        changed = list(filter(matters, self.find_changed(log)))
+        for obj in changed:
+            update(self._summary, obj)
+        self.advance(log, changed)
+        return self._summary
 
-    def _is_watchable(self, obj: Any) -> bool:
-        if obj._p_oid in self._index_state.by_oid:
-            return not hasattr(type(obj), "minKey")  # BTrees set and clear the sticky state themselves
-        return issubclass(type(obj), (PersistentList, PersistentMapping))
+
+class _Identity:
+    """Equals only the given object. Two persistent objects have different index keys even if they are equal."""
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return other is self._value
+
+    def __hash__(self) -> int:
+        return id(self._value)
+
+
+def _copy(value: Any, depth: int = MAX_COPY_DEPTH) -> Any:
+    """Return an object that equals `value` until that is changed. Objects that have an oid are not followed."""
+    cls: Any = type(value)
+    if cls in _VALUE_TYPES or cls.__eq__ is object.__eq__:
+        return value
+    if issubclass(cls, (PersistentList, PersistentMapping)) and value._p_oid is None:
+        return _copy(value.data, depth)
+    if depth and issubclass(cls, dict):
+        return {key: _copy(each, depth - 1) for key, each in value.items()}
+    if depth and issubclass(cls, list):
+        return [_copy(each, depth - 1) for each in value]
+    return set(value) if issubclass(cls, set) else _Identity(value)

@@ -19,7 +19,6 @@ from persistent import Persistent
 
 from ..zodb import POSException
 from ..zodb.pickles import Pickler
-from .change_watcher import is_changed
 
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
@@ -106,7 +105,7 @@ class DefaultJar:
     def register(self, part: Persistent) -> None:
         """Mark the owner as changed. Raises ConflictError if the change could not be stored with the owner."""
         owner = self._owner
-        if owner is not None and not self._mark_changed(owner) and not is_changed(owner):
+        if owner is not None and not self._mark_changed(owner) and not owner._p_changed:
             raise POSException.ConflictError(
                 f"this value of .{self._name} was kept from an earlier transaction, and has been replaced since: "
                 "read the attribute again",

@@ -7,17 +7,15 @@ transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import wraps
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from persistent import CHANGED
 from raftstorage.client.storage.guards import veto_commit
 from raftstorage.proto.records import may_have_attribute
 
 from ..zodb import Broken, POSException
-from .change_watcher import ChangeWatcher, is_changed
+from .change_watcher import ChangeWatcher
 from .commit_plan import CommitPlan
 from .error_context import format_object
 from .index_state import (
@@ -80,7 +78,6 @@ class IndexUpdater:
     """Applies the changes that one connection makes to members to the indexes of their collections."""
 
     def __init__(self, connection: IndexingConnection) -> None:
-        self.watcher = ChangeWatcher(connection, connection.index_state)
         #: The query cursors that still read lazily, mapped to the id of their collection.
         self.cursors: dict[LazyCursor, int] = {}
         #: While a migration step runs: the ids of the collections to rebuild after its commit.
@@ -88,22 +85,29 @@ class IndexUpdater:
         self._connection = connection
         self._touched: set[bytes] = set()  # the members whose index entries the transaction has changed
         self._can_replay = True
-        self._indexed: dict[bytes, Any] = {}  # the existing objects whose unsaved changes are in the indexes
+        self._watchers: dict[Hashable, ChangeWatcher] = {}
+        self._indexed_containers: set[bytes] = set()  # lists and mappings whose unsaved changes are in the indexes
         self._recorded: set[int] = set()
         self._deltas: dict[int, dict[int, IndexDelta]] = {}  # pending deltas, by collection id and member id
         self._seen = 0  # the number of registered objects that have been grouped into `_changed`
         self._changed: dict[int, dict[int, Any]] = {}
 
+    def get_watcher(self, reader: Hashable, attribute: str | None = None) -> ChangeWatcher:
+        """Return a reader's watcher, which lasts until the next savepoint. Any hashable value names a reader."""
+        if reader not in self._watchers:
+            self._watchers[reader] = ChangeWatcher(attribute)
+        return self._watchers[reader]
+
     @fail_if_interrupted
-    def update_from(self, registered: Sequence[Any], position: int) -> int:
-        """Update the indexes for the changed or added objects in `registered[position:]`.
+    def update_from(self, registered: Sequence[Any], position: int, earlier: Sequence[Any] = ()) -> int:
+        """Update the indexes for the changed or added objects in `earlier` and `registered[position:]`.
 
         This runs before the objects are stored, so that a new index is stored with all of its entries. Returns the
         new length of `registered`, which now includes the changed index nodes.
         """
         self._recorded.clear()  # an earlier call may have failed
-        while position < len(registered) or self._deltas:
-            batch, position = registered[position:], len(registered)
+        while earlier or position < len(registered) or self._deltas:
+            batch, position, earlier = [*earlier, *registered[position:]], len(registered), ()
             for obj in {id(obj): obj for obj in batch if self._is_tracked(obj)}.values():
                 self._record_delta(obj)
             self.apply()
@@ -115,22 +119,16 @@ class IndexUpdater:
         A small transaction is not flushed, because the application may still be filling new objects, and changes
         to their plain lists would not be detected after a flush.
         """
-        if self.watcher.count_objects() > MAX_UNFLUSHED_CHANGES:
+        registered, new = self._connection.registered, self._connection.new_objects
+        if len(registered) > MAX_UNFLUSHED_CHANGES and len(set(map(id, registered))) > MAX_UNFLUSHED_CHANGES:
             self._connection.flush()
-        else:
-            self.register_invalidated()
-            self.update_from(self._connection.registered, self.watcher.position(self))
-            self.watcher.advance(self)
-
-    def register_invalidated(self) -> None:
-        """Register the objects whose changes the application has discarded after they were indexed.
-
-        `_p_invalidate` does not notify the connection, so this has to poll.
-        """
-        if self._indexed and min(map(attrgetter("_p_state"), self._indexed.values())) < CHANGED:
-            for obj in self._indexed.values():
-                if not is_changed(obj):
-                    obj._p_changed = True
+        elif registered or self._deltas:
+            watcher, position = self.get_watcher(self), len(registered)
+            changed = watcher.find_changed(registered)
+            self.update_from(registered, position, changed)
+            changed += registered[position:]
+            # A new object is not registered again when it becomes a member.
+            watcher.advance(registered, (obj for obj in changed if obj._p_oid in new or self._is_tracked(obj)))
 
     def forbid_replay(self) -> None:
         """Record that an index or a collection has changed in a way that does not follow from member records."""
@@ -169,29 +167,31 @@ class IndexUpdater:
                 cursor.materialize()
 
     def _is_tracked(self, obj: Any) -> bool:
-        return obj._p_oid in self._connection.index_state.by_oid or WAITING in getattr(obj, "__dict__", ())
+        return (
+            obj._p_oid in self._connection.index_state.by_oid
+            or obj._p_oid in self._indexed_containers
+            or WAITING in getattr(obj, "__dict__", ())
+        )
 
     def _record_delta(self, obj: Any) -> None:
         """Compare a tracked object's values with its index entries, and queue any difference for `apply`."""
         connection, oid = self._connection, obj._p_oid
         if obj._p_jar is not connection:
             return
-        is_new, modified = oid in connection.new_objects, connection.index_state.modified
-        if not (is_new or is_changed(obj)):
-            if oid not in modified:
+        if not (obj._p_changed or oid in connection.new_objects):
+            if oid not in connection.index_state.modified and oid not in self._indexed_containers:
                 return
             obj._p_changed = True  # the application has discarded a change that the indexes contain
         index_state = get_index_state(obj)
         if WAITING in obj.__dict__:
             obj.add_pending_members()
-        if PART_OF in index_state and is_changed(obj):
+        if PART_OF in index_state and obj._p_changed:
+            self._indexed_containers.add(oid)
             for owner in index_state[PART_OF]:
                 if owner not in self._recorded:
                     self._mark_owner_changed(owner)
         if INDEXED in index_state:
             self._record_member(obj)
-        if not is_new and (oid in modified or PART_OF in index_state):
-            self._indexed[oid] = obj
 
     def _record_member(self, member: Any) -> None:
         number, entries = int.from_bytes(member._p_oid), entries_of(member)
@@ -205,15 +205,21 @@ class IndexUpdater:
                 waiting = self._deltas.setdefault(collection, {})
                 waiting[number] = member, waiting[number][1] if number in waiting else before, after
                 self._changed.setdefault(collection, {})[number] = member
-                self._touched.add(member._p_oid)
+                self._touch(member)
         if now != entries or not now:
             set_entries(member, now)
+
+    def _touch(self, member: Any) -> None:
+        """Record that a member's index entries have changed."""
+        self._touched.add(member._p_oid)
+        if self in self._watchers:
+            self._watchers[self].expire(member)
 
     def defer(self, collection: int, delta: IndexDelta) -> None:
         """Queue the delta of a member that is being added or removed. The caller updates the other indexes."""
         oid = delta[0]._p_oid
         self._deltas.setdefault(collection, {})[int.from_bytes(oid)] = delta
-        self._touched.add(oid)
+        self._touch(delta[0])
 
     def apply(self) -> None:
         """Apply the queued deltas to the indexes. If this raises, the remaining deltas stay queued."""
@@ -243,13 +249,13 @@ class IndexUpdater:
             if previous is not None:
                 waiting[number] = previous
             raise
-        self._touched.add(member._p_oid)
+        self._touch(member)
 
     def changed_members(self, collection: int) -> dict[int, Any]:
         """Return the members of a collection that may have changed since they were indexed, by member id."""
         registered = self._connection.registered
         for obj in registered[self._seen :]:
-            if obj._p_oid in self._connection.index_state.by_oid and is_changed(obj):
+            if obj._p_oid in self._connection.index_state.by_oid and obj._p_changed:
                 number = int.from_bytes(obj._p_oid)
                 for each in entries_of(obj):
                     self._changed.setdefault(each, {})[number] = obj
@@ -258,11 +264,12 @@ class IndexUpdater:
 
     def clear_unsaved(self) -> None:
         """Forget the registered objects and their queued deltas, after they were saved or discarded."""
-        self.watcher.clear()
+        self._watchers.clear()
+        self._indexed_containers.clear()
         self._connection.index_state.modified.clear()
         self._recorded.clear()
         self._deltas.clear()
-        self._seen, self._changed, self._indexed = 0, {}, {}
+        self._seen, self._changed = 0, {}
 
     def reset(self) -> None:
         """Clear all per-transaction state at the end of a transaction."""
@@ -278,6 +285,8 @@ class IndexUpdater:
         except POSException.POSKeyError:
             return
         if INDEXED in get_index_state(owner):
+            if owner._p_changed:  # it will not be registered again
+                self._record_member(owner)
             owner._p_changed = True
 
     def collection(self, number: int) -> Any:

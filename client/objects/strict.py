@@ -30,7 +30,6 @@ from transaction.interfaces import NoTransaction
 from ..zodb import Broken, POSException
 from ..zodb.pickles import Pickler, dumps
 from .btrees import is_tree
-from .change_watcher import is_changed
 from .error_context import (
     BTREE_NODE,
     MEMBERS_STEP,
@@ -365,7 +364,7 @@ class StrictChecker:
                 continue
             state = _comparable_state(obj)
             self._reject_cached_properties(obj, state)
-            if is_changed(obj) or not before or (now := try_pickle(state)) == before:
+            if obj._p_changed or not before or (now := try_pickle(state)) == before:
                 continue
             found = self._find_difference(obj, before, now)
             if found is not None and not self._is_removed(obj):
@@ -425,7 +424,7 @@ class StrictChecker:
         get, unlinked = self._connection.cache.get, self._unlinked.copy()
         for oid, before in self._baselines.items():
             holder = get(oid)
-            if holder is not None and is_changed(holder):
+            if holder is not None and holder._p_changed:
                 unlinked |= referenced_oids(before) - referenced_oids(try_pickle(_comparable_state(holder)))
         return any(
             each is not None and find_route(self._connection, obj, start=each) is not None

@@ -12,7 +12,6 @@ from zope.interface import implementer
 
 from ..zodb import POSException, TransactionMetaData
 from .change_serializer import ChangeSerializer, SerializingConnection, release_blob_file
-from .change_watcher import mark_saved
 from .commit_plan import CommitPlan, PendingRecord
 from .error_context import explain_conflicts, record_own_commit
 from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, find_index_nodes, plan_indexes
@@ -288,7 +287,7 @@ class TransactionChanges:
         if oid in self.new:
             saved.new.add(oid)
             del self.new[oid]
-        mark_saved(obj)
+        obj._p_changed = False
         if file is not None:
             release_blob_file(obj)
 

@@ -44,6 +44,10 @@ def edit(select):
     return run
 
 
+def get_or_add(products, code):
+    return products.get(code) or products.add(Product(code))
+
+
 def commit_objects(db, count):
     db.run(lambda connection: setattr(connection.root, "single", Product(0)))
     for _ in range(SMALL_COMMITS):
@@ -63,6 +67,7 @@ CASES = {
     "edit-in-loop": edit(lambda products, codes: products),
     "edit-by-key": edit(lambda products, codes: (products[code] for code in codes)),
     "edit-by-find": edit(lambda products, codes: (products.find(code=code).one() for code in codes)),
+    "edit-or-add": edit(lambda products, codes: (get_or_add(products, code * (-1) ** code) for code in codes)),
     "commit-objects": commit_objects,
     "commit-members": commit_members,
 }

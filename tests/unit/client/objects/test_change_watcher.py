@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import pytest
 import transaction
+from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, collection, cursor, each
@@ -29,7 +32,7 @@ def connection(request, monkeypatch):
 @pytest.mark.parametrize(
     "fetch",
     [
-        lambda books, isbn: books[isbn],
+        lambda books, isbn: books[0] and books[isbn],
         lambda books, isbn: books.get(-1 - isbn) or books.add(Book(-1 - isbn)),
         lambda books, isbn: books.find(isbn=isbn).one(),
         lambda books, isbn: list(books.find())[isbn],
@@ -60,6 +63,58 @@ def test_a_changed_member_is_stored_with_later_changes_to_its_plain_list(connect
     connection.transaction_manager.commit()
     assert book._p_status == "ghost"
     assert (book.price, book.notes) == (5, ["late"])
+
+
+def test_lookups_and_queries_leave_members_marked_as_changed(connection):
+    books = connection.root.books
+    book = books[1]
+    book.price = 5
+    book.tags.append("new")
+    assert (books[2].price, books.get(-1), len(list(books))) == (0, None, MEMBERS)
+    assert book._p_changed and book.tags._p_changed
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_queries_see_changes_to_the_plain_list_of_an_unsaved_member(connection, is_new):
+    books = connection.root.books
+    book = books.add(Book(-1)) if is_new else books[1]
+    book.tags = []
+    assert len(list(books)) == len(books)
+    book.tags.append("indexed")
+    book.notes.append("scanned")
+    assert books.find(tags="indexed").one() is books.find(notes="scanned").one() is book
+
+
+@dataclass
+class AlwaysEqual(Persistent):
+    pass
+
+
+class Incomparable:
+    __hash__ = None
+
+    def __eq__(self, other):
+        raise ValueError("ambiguous")
+
+
+def test_changes_are_found_whatever_the_values_consider_equal(connection):
+    books = connection.root.books
+    for shelf in (None, None, Incomparable()):
+        books[1].shelf = shelf
+        books[2].price = price = AlwaysEqual()
+        connection.add(price)
+        assert books.find(price=price).count() == 1
+
+
+def test_a_value_may_return_after_another_was_indexed_between_queries(connection):
+    books = connection.root.books
+    book = books[1]
+    book.price = 5
+    assert books.find(price=5).count() == 1
+    books.remove(book)
+    book.price = 6
+    books.add(book).price = 5
+    assert books.find(price=5).count() == 1
 
 
 def test_a_loop_sees_the_initial_state_of_a_member_that_it_changed(connection):
