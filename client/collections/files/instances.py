@@ -5,7 +5,10 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-from collections.abc import Mapping, MutableMapping, MutableSequence, MutableSet
+import json
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet
+from functools import partial
 from itertools import chain, repeat
 from typing import Any
 
@@ -16,6 +19,9 @@ from ..attributes import is_slot
 from .schema import constructor_parameters, required_attributes
 
 _MISSING = object()
+
+#: Returns the JSON text that a dump writes for a value, or None if there is none.
+Formatter = Callable[[Any], str | None]
 
 
 def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
@@ -47,8 +53,11 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
     return made
 
 
-def update_attribute(obj: Any, name: str, value: Any) -> None:
-    """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot."""
+def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -> None:
+    """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot.
+
+    A dump omits time zones, identities and undeclared types. Whatever it would write the same is therefore kept.
+    """
     cls: type = type(obj)
     held = getattr(obj, name, _MISSING)
     if held is _MISSING and name in constructor_parameters(cls) and not _is_declared(cls, name):
@@ -57,7 +66,7 @@ def update_attribute(obj: Any, name: str, value: Any) -> None:
             "attribute. Skip the column, or annotate the attribute in the class. If the value refers to a later "
             "row, put that row first"
         )
-    if (conformed := _conform(value, held)) is not held:
+    if (conformed := _conform(value, held, format_value)) is not held:
         try:
             setattr(obj, name, conformed)
         except AttributeError as error:
@@ -77,7 +86,7 @@ def _read_only_error(cls: type, name: str) -> ValueError:
     )
 
 
-def _conform(value: Any, held: Any) -> Any:
+def _conform(value: Any, held: Any, format_value: Formatter = lambda value: None) -> Any:
     """Return `value` in containers of the types that `held` has, or `held` itself if it has the same contents.
 
     A `PersistentList` must not become a list, whose changes would not be stored. `held` may be shared with other
@@ -85,23 +94,47 @@ def _conform(value: Any, held: Any) -> Any:
     """
     if isinstance(value, Persistent) and (value._p_oid is not None or not isinstance(held, type(value))):
         return value  # a reference, or a persistent container that an annotation asks for
+    conform = partial(_conform, format_value=format_value)
     if isinstance(value, Mapping) and isinstance(held, MutableMapping):
         own = dict(held.items())
         first = next(iter(own.values()), None)
-        pairs = {
-            key: _conform(each, own[key] if key in own else _empty_like(first)) for key, each in value.items()
-        }
+        names = {_to_json_key(text): key for key in own if (text := format_value(key))}
+        pairs = {}
+        for name, each in value.items():
+            key = names.get(name, name) if type(name) is str else name
+            pairs[key] = conform(each, own[key] if key in own else _empty_like(first))
         if pairs.keys() == own.keys() and all(pairs[key] is own[key] for key in own):
             return held
         return _refill(held, pairs)
     if _has_items(value) and _has_items(held):
+        items = list(map(conform, value, _match_items(value, held, format_value)))
         if isinstance(held, MutableSet | frozenset):
-            return held if set(held) == set(value) else _refill(held, value)
-        templates = chain(held, map(_empty_like, repeat(next(iter(held), None))))
-        items = list(map(_conform, value, templates))
+            return held if set(held) == set(items) else _refill(held, items)
         return held if list(map(id, items)) == list(map(id, held)) else _refill(held, items)
+    is_untyped = type(value) in (str, int, float, list, dict)
+    if (is_untyped or isinstance(held, type(value))) and (text := format_value(held)):
+        return held if text == format_value(value) else value
     # Equal values can differ, as Decimal("3.5") and Decimal("3.50") do.
     return held if type(held) is type(value) and held == value and repr(held) == repr(value) else value
+
+
+def _match_items(value: Any, held: Any, format_value: Formatter) -> list[Any]:
+    """Return the item of `held` that each item of `value` replaces, or an empty container like the first item."""
+    own = list(held)
+    positions: dict[str | None, deque[int]] = defaultdict(deque)
+    for position, each in enumerate(own):
+        if text := format_value(each):
+            positions[text].append(position)
+    # Unchanged items may have moved. The others are matched in order.
+    matches = [found.popleft() if (found := positions.get(format_value(each))) else None for each in value]
+    used = set(matches)
+    unused = (each for position, each in enumerate(own) if position not in used)
+    others = chain(unused, map(_empty_like, repeat(next(iter(own), None))))
+    return [next(others) if position is None else own[position] for position in matches]
+
+
+def _to_json_key(text: str) -> str:
+    return str(json.loads(text)) if text.startswith('"') else text
 
 
 def _has_items(value: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import reprlib
 import unicodedata
@@ -18,7 +19,7 @@ from ..errors import InvalidFile
 from .instances import create_instance, update_attribute
 from .notation import JSON_NOTATION, Notation
 from .schema import UNKNOWN, attribute_types, required_attributes, split_optional
-from .values import Parser, empty_value, make_parser, stored_attributes
+from .values import Parser, empty_value, make_parser, stored_attributes, to_json
 
 References = Mapping[str, Collection[Any]]
 #: The location of a row or line for messages, and its unparsed values by attribute.
@@ -55,10 +56,12 @@ class Loader:
         columns: Mapping[str, str | None] | None,
         *,
         update: bool,
+        has_text_cells: bool = False,
     ) -> None:
         if update and not collection.key_attributes:
             raise TypeError(f"cannot update the members of {collection!r}: it has no key. Declare one first")
         self._updates = update
+        self._has_text_cells = has_text_cells
         self._collection = collection
         self._cls = _member_class(collection)
         self._references = references or {}
@@ -171,9 +174,26 @@ class Loader:
         for (where, member, _), (values, postponed) in zip(assignments, parsed, strict=True):
             with _located(where):
                 for name, value in values.items():
-                    update_attribute(member, name, value)
+                    self._update_attribute(member, name, value)
             remaining.append(_Assignment(where, member, postponed))
         return remaining
+
+    def _update_attribute(self, member: Any, name: str, value: Any) -> None:
+        hint = split_optional(self.types[name])[0]
+
+        def format_value(each: Any) -> str | None:
+            if hint in (str, int, float):  # the annotation asks for a conversion
+                return None
+            try:
+                return json.dumps(to_json(each, self._references.get(name)), ensure_ascii=False)
+            except TypeError:
+                return None
+
+        if self._has_text_cells and hint in (Any, object) and value is not None:
+            held = getattr(member, name, None)
+            if held is not None and not isinstance(held, str) and format_value(held) == value:
+                return  # the cell has the JSON text of a number or a container
+        update_attribute(member, name, value, format_value)
 
     def _add(self, where: str, record: Mapping[str, Any], parsers: Mapping[str, Parser]) -> _Assignment:
         """Add one member, and return it with the values that had to be postponed."""
