@@ -81,7 +81,7 @@ class Field:
         found: dict[Key, Any] = {}
         for item in value if is_container else (value,):
             for referred in references_in(item) if type(item) not in SCALAR_TYPES else ():
-                if referred._p_jar is None:  # A new object needs an oid to be sorted by, as it does in an index.
+                if referred._p_oid is None:  # A new object needs an oid to be sorted by, as it does in an index.
                     self._scope.jar.add(referred)
             try:
                 key = sort_key(item)

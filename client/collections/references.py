@@ -56,7 +56,7 @@ def _register_reference(collection: IndexedCollection[Any], name: str, index: An
     If the index protects the object, also record the protection on the object, and conflict with any
     concurrent transaction that removes the object.
     """
-    if value._p_jar is None:
+    if value._p_oid is None:
         collection._p_jar.add(value)
     elif value._p_jar is not collection._p_jar:
         raise TypeError(f"cannot index .{name}: {value!r} belongs to another database or connection")

@@ -2,11 +2,13 @@
 
 Reading such a field writes nothing. A default that is, or contains, a persistent object is stored together with
 its owner once it is changed or gets an oid. Until then no record has the value, so it is remembered here for as
-long as the application refers to it: an owner that is evicted and loaded again gets the same value.
+long as the application refers to it: an owner that is evicted and loaded again gets the same value. A rollback
+restores the value in place, as it does for a stored object.
 """
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
@@ -57,25 +59,25 @@ def _get_default(owner: Persistent, name: str, make: Callable[[], Any]) -> Any:
     value = make()
     if type(value) in (list, dict, set) and not value:
         return value
-    fingerprint, parts = _inspect(value)
-    if parts:
-        jar = _jars[id(owner), name] = DefaultJar(owner, name, value, fingerprint)
+    fingerprint, objects = _inspect(value)
+    if parts := [each for each in objects.values() if each._p_oid is None]:
+        jar = _jars[id(owner), name] = DefaultJar(owner, name, value, fingerprint, objects)
         for part in parts:
             part._p_jar = jar
     return value
 
 
-def _inspect(value: Any) -> tuple[bytes, list[Any]]:
-    """Return a fingerprint of a value, and the persistent objects in it that are in no database."""
+def _inspect(value: Any) -> tuple[bytes, dict[int, Any]]:
+    """Return the pickles of a value and of its unstored parts, and the persistent objects in them by identity."""
     parts: list[Any] = []
-    seen: set[int] = set()
+    seen: dict[int, Any] = {}
 
     def refer(part: Any) -> int | None:
         if not isinstance(part, Persistent):
             return None
         if part._p_oid is None and id(part) not in seen:
-            seen.add(id(part))
             parts.append(part)
+        seen[id(part)] = part
         return id(part)
 
     file = BytesIO()
@@ -84,17 +86,37 @@ def _inspect(value: Any) -> tuple[bytes, list[Any]]:
         pickler.dump(value)
         for part in parts:  # the list grows
             pickler.dump(part.__getstate__())
-    return file.getvalue(), parts
+    return file.getvalue(), seen
+
+
+class _PartUnpickler(pickle.Unpickler):
+    """Reads the pickles of `_inspect`. It is also the jar of the parts, which may be ghosts, in the meantime."""
+
+    def __init__(self, pickles: bytes, objects: dict[int, Any]) -> None:
+        super().__init__(BytesIO(pickles))
+        self._objects = objects
+
+    def persistent_load(self, identity: int) -> Any:
+        return self._objects[identity]
+
+    def setstate(self, part: Persistent) -> None:
+        """Do nothing, because the caller sets the state."""
+
+    register = setstate
 
 
 class DefaultJar:
     """The `_p_jar` of the persistent objects in a default value that has not been stored yet."""
 
-    def __init__(self, owner: Persistent, name: str, value: Any, fingerprint: bytes) -> None:
+    def __init__(
+        self, owner: Persistent, name: str, value: Any, fingerprint: bytes, objects: dict[int, Any]
+    ) -> None:
         self.value = value
         self._owner: Persistent | None = owner
         self._name = name
         self._fingerprint = fingerprint
+        self._objects = objects
+        self._parts = [each for each in objects.values() if each._p_oid is None]
         self._is_used = self._is_loading_owner = False
 
     def is_reusable(self) -> bool:
@@ -119,7 +141,28 @@ class DefaultJar:
         self._is_used = True
         del part._p_jar
 
+    def restore(self, owner: Persistent) -> None:
+        """Return to the unused state, after the owner's changes were discarded and new objects were detached."""
+        if owner._p_jar is None or any(part._p_oid is not None for part in self._parts):
+            return
+        unpickler = _PartUnpickler(self._fingerprint, self._objects)
+        with suppress(Exception):  # a value that cannot be pickled is replaced with a new default instead
+            value, *states = (unpickler.load() for _ in range(1 + len(self._parts)))
+            for part, state in zip(self._parts, states, strict=True):
+                part._p_jar = unpickler
+                part._p_activate()
+                part.__setstate__(state)
+                part._p_changed, part._p_jar = False, self
+            self.value, self._fingerprint = value, _inspect(value)[0]
+            self._owner, self._is_used = owner, False
+            _jars[id(owner), self._name] = self
+
+    def _record_use(self, owner: Any) -> None:
+        if owner._p_jar is not None:
+            owner._p_jar.changes().used_defaults.setdefault(self, owner)
+
     def release(self) -> None:
+        self._record_use(self._owner)
         _jars.pop((id(self._owner), self._name), None)
         self._owner = None
 
@@ -132,4 +175,5 @@ class DefaultJar:
             self._is_used, self._is_loading_owner = True, False
         if has_value:
             owner._p_changed = True
+            self._record_use(owner)
         return has_value

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from persistent import Persistent
 
+    from .field_defaults import DefaultJar
     from .mvcc import Snapshot
 
 
@@ -46,6 +47,7 @@ class TransactionChanges:
         self.new: dict[bytes, Persistent] = {}  # new objects that have no record yet, by oid
         self.implicit: set[bytes] = set()  # oids in `new` that were added by reference, not with `add`
         self.allocated: list[bytes] = []  # the oids of all new objects, even those that were rolled back
+        self.used_defaults: dict[DefaultJar, Persistent] = {}  # changed or stored defaults, with their owners
         self._connection = connection
         self._saved: SavepointStore | None = None  # the records written at savepoints
         self._stored: list[bytes] = []  # oids that have been passed to the storage for this commit
@@ -233,6 +235,7 @@ class TransactionChanges:
             if self._saved is not None:
                 self._disown(map(self._connection.cache.get, self._saved.new))
                 self._connection.invalidate(self._saved)
+            self._restore_defaults(0)
             self._reset()
 
     tpc_abort = abort
@@ -240,6 +243,7 @@ class TransactionChanges:
     def _reset(self) -> None:
         self._metadata, self._plan = None, _EMPTY_PLAN
         self.registered, self.new, self.implicit = [], {}, set()
+        self.used_defaults.clear()
         self._connection.indexing.reset()
         if self._saved is not None:
             self._saved.close()
@@ -250,7 +254,7 @@ class TransactionChanges:
     # ---- savepoints --------------------------------------------------------------------------------------------
 
     def savepoint(self) -> Savepoint:
-        return Savepoint(self, self.flush().state())
+        return Savepoint(self, self.flush().state(), len(self.used_defaults))
 
     def flush(self) -> SavepointStore:
         """Write changed objects to the savepoint store, so that the cache can evict them. Returns the store.
@@ -308,7 +312,7 @@ class TransactionChanges:
         if serial == Z64:
             self._saved.new.add(oid)
 
-    def rollback(self, state: SavepointState) -> None:
+    def rollback(self, state: SavepointState, default_count: int) -> None:
         """Discard all changes made since a savepoint."""
         self._connection.indexing.materialize_cursors()
         self._drop_unsaved()
@@ -318,6 +322,12 @@ class TransactionChanges:
             changed = list(saved)
             saved.rollback(state)
             self._connection.invalidate(changed)
+        self._restore_defaults(default_count)
+
+    def _restore_defaults(self, kept_count: int) -> None:
+        while len(self.used_defaults) > kept_count:
+            jar, owner = self.used_defaults.popitem()
+            jar.restore(owner)
 
     def _drop_unsaved(self) -> None:
         """Discard the changes since the last savepoint: invalidate changed objects and detach new objects."""
@@ -357,9 +367,10 @@ def changes_same_cluster(transaction: Any, connection: CommittingConnection) -> 
 
 @implementer(IDataManagerSavepoint)
 class Savepoint:
-    def __init__(self, changes: TransactionChanges, state: SavepointState) -> None:
+    def __init__(self, changes: TransactionChanges, state: SavepointState, default_count: int) -> None:
         self._changes = changes
         self._state = state
+        self._default_count = default_count
 
     def rollback(self) -> None:
-        self._changes.rollback(self._state)
+        self._changes.rollback(self._state, self._default_count)

@@ -11,6 +11,7 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
+from raftstorage.client.collections import Collection
 
 
 @dataclass
@@ -97,6 +98,45 @@ def test_a_default_stays_with_its_owner(db, get, event):
         value.append("used")
     with db.at(db.storage.lastTransaction()) as connection:
         assert get(connection.root.garage) == ["used"]
+
+
+@pytest.mark.parametrize("get", [lambda garage: garage.tags, lambda garage: garage.nested["lists"][0]])
+def test_a_kept_default_follows_savepoints_and_aborts(db, get, rng):
+    with db.transaction() as connection:
+        for _ in range(60):
+            garage = connection.root.garage = Garage.__new__(Garage)
+            connection.transaction_manager.commit()
+            connection.cache.minimize()
+            kept, expected, savepoints = get(garage), [], []
+            for step in range(10):
+                match rng.randrange(8):
+                    case 0:
+                        kept.append(step)
+                        expected.append(step)
+                    case 1:
+                        rng.choice([garage, connection.root]).note = step
+                    case 2 | 3:
+                        savepoints.append((connection.savepoint(), list(expected)))
+                    case 4 | 5 if savepoints:
+                        del savepoints[rng.randrange(len(savepoints)) + 1 :]
+                        savepoints[-1][0].rollback()
+                        expected = list(savepoints[-1][1])
+                    case 6:
+                        connection.cache.minimize()
+                    case 7:
+                        connection.abort()
+                        expected, savepoints = [], []
+            kept.append("last")
+            connection.transaction_manager.commit()
+            connection.cache.minimize()
+            assert get(garage) == [*expected, "last"]
+
+
+def test_an_index_can_refer_to_a_default(db):
+    with db.transaction() as connection:
+        garages = connection.root.garages = Collection(Garage, indexes=["tags"])
+        value = (connection.root.garage.tags,)
+        assert garages.add(Garage(value)) is garages.find(tags=value).one()
 
 
 def test_a_default_that_another_transaction_replaced_cannot_be_changed(db):
