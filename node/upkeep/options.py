@@ -84,7 +84,7 @@ def _check_combination(flags: NodeFlags) -> None:
         ("--follow-all", flags.follow_all, "--follow", flags.follow),
     ):
         if value and not required_value:
-            raise OptionError(f"{option} has no effect by itself: add {required}")
+            raise OptionError(f"{option} has no effect alone: add {required}")
     if flags.upkeep_memory_bytes < MIN_MEMORY_BYTES:
         raise OptionError(f"--upkeep-memory-bytes {flags.upkeep_memory_bytes} is too small: give at least 128M")
     if flags.backup:

@@ -100,7 +100,7 @@ class Schedule:
         self._settings = settings
         self._members: dict[int, Settings] = {node: dict(each.options) for node, each in state.members.items()}
         self._jobs = {job.name: job for job in state.jobs}
-        # Failed exits since each job's last pass. A new leader retries at once, because it may not have the fault.
+        # Failed exits since each job's last pass. A new leader retries immediately: it may not have the fault.
         self._exits: Counter[str] = Counter()
         hours, minutes = settings.get("upkeep-time", NodeFlags.upkeep_time).split(":")
         self._time_of_day = int(hours) * HOUR_SECONDS + int(minutes) * 60

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 #: How often the jobs and the schedule are checked.
 TICK_SECONDS = 0.5
-#: The passes of continuous jobs are written to the log only this often. Other changes are written at once.
+#: The passes of continuous jobs are written to the log only this often. Other changes are written immediately.
 SAVE_INTERVAL_SECONDS = 60.0
 #: The pause after an unexpected error in the supervisor itself.
 ERROR_PAUSE_SECONDS = 15.0
