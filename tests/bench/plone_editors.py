@@ -1,11 +1,11 @@
-"""Editors add pages to one Plone site at once, through Zope's publisher. Counts the requests that fail.
+"""Editors add pages to one Plone site concurrently, through Zope's publisher. Counts the requests that fail.
 
-    python -m tests.bench.plone_editors DIRECTORY [--requests 128] [--editors 8] [--processes 4] [--no-zeo]
+    python -m tests.bench.plone_editors DIRECTORY [--requests 128] [--editors 8] [--processes 1,4] [--no-zeo]
 
 Plone and ZEO must be installed. The site is built in DIRECTORY unless it is already there, and is copied to three
-temporary nodes and a ZEO server. Each storage gets four loads of --requests requests: the editors are threads of
-one process or of several, and have their own folders or share a folder. They use the REST API without pauses, and
-Zope makes up to four attempts.
+temporary nodes and a ZEO server. For each storage and number of processes, the editors make --requests requests
+in their own folders, and as many in a shared folder. Each editor is a thread that uses the REST API without
+pauses. Zope makes up to four attempts.
 
 Two more threads of the first process each commit five times a second. One changes an unrelated object, and the
 other increments the catalog's Length, which every editor changes too.
@@ -170,18 +170,19 @@ def report_load(label, loads):
     return failed
 
 
-def main(directory: Path, requests: int = 128, editors: int = 8, processes: int = 4, zeo: bool = True) -> None:
+def main(directory: Path, requests: int = 128, editors: int = 8, processes: str = "1,4", zeo: bool = True) -> None:
     context, failed = multiprocessing.get_context("spawn"), Counter()
+    counts = [min(int(count), editors) for count in processes.split(",")]
     per_editor = max(1, requests // editors)
     with ExitStack() as stack:
-        workers = [stack.enter_context(ProcessPoolExecutor(1, context)) for _ in range(min(processes, editors))]
+        workers = [stack.enter_context(ProcessPoolExecutor(1, context)) for _ in range(max(counts))]
         manager = stack.enter_context(context.Manager())  # after an error, closing it ends the workers' waits
         for worker in workers:  # one at a time, because they write to the same directory
             worker.submit(start_worker, directory).result()
         openers = start_servers(stack, directory, zeo)
         columns = "Failed", "Saved in attempt 1 / 2 / 3 / 4", "Saved per second", "Median, s", "95%, s"
         heading("Storage, processes, folders", *columns, *(f"{name}: median, longest, s" for name in BYSTANDERS))
-        for count in sorted({1, len(workers)}):
+        for count in counts:
             for name, open_storage in openers.items():
                 shared = manager.Barrier(count), manager.Lock()
                 jobs = [
