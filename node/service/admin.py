@@ -262,6 +262,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             reply.contended.extend(service.clients.contended())
             reply.fallback_names.extend(sanitize_text(name) for name in service.fallback_names())
             reply.unnamed_clients = service.count_unnamed_clients()
+        for database in reply.databases:
+            if (serving := self._sources.services.get(database.number)) is not None:
+                database.contended.extend(serving.clients.contended())
         for peer in driver.peers():
             member = membership.member(peer.node_id)
             status = reply.peers.add(

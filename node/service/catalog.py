@@ -100,7 +100,6 @@ class CatalogAdmin:
             pack_wanted=packing.wanted,
             copies=subscriber_statuses(engine, packing),
             followed=site_status(engine),
-            contended=() if service is None else service.clients.contended(),
         )
 
     def list_databases(self, caller: Caller) -> pb.DatabasesReply:
