@@ -20,6 +20,7 @@ from .history import undo_id
 from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, plan_indexes
 from .mvcc import current_serial
 from .record_kinds import is_collection_record, is_index_record
+from .restore_undo import RestoreUndoCheck
 
 if TYPE_CHECKING:
     from .interfaces import DatabaseContext, ObjectReader
@@ -65,9 +66,10 @@ def undo(
     changed: dict[bytes, bytes] = {}
     root_tids = []
     recomputes = snapshot.features.can_edit_pending  # other storages undo index records like any other record
-    tids = list(tids)
+    tids, restore_check = list(tids), None
     if recomputes and snapshot.features.has_cluster and includes_restore(storage.cluster, tids):
         recomputes, data.extension[RESTORE_MARK] = False, True
+        restore_check = RestoreUndoCheck(storage.cluster, database.classes, tids)
     tid = None
     storage.tpc_begin(data)
     try:
@@ -85,7 +87,11 @@ def undo(
         if root_tids and not _exists(storage, Z64, min(root_tids)):
             raise POSException.UndoError("Can't undo the creation of the root object", Z64)
         tid = None
+        if restore_check is not None:
+            restore_check.run()
         others = vote_undo(database, snapshot, data, list(changed)) if recomputes else storage.tpc_vote(data) or ()
+        if restore_check is not None:
+            restore_check.run()  # the vote now blocks the writers that depend on a reverted declaration
         on_voted()
         if dry_run:
             storage.tpc_abort(data)
