@@ -276,6 +276,9 @@ class Target(Endpoint):
 
         If an error occurs, the transactions stored before it remain.
         """
+        if isinstance(self.storage, ClientStorage):  # sends transactions ahead, and records gaps in the history
+            self.storage.copyTransactionsFrom(_CopySource(transactions, source), progress=lambda *_: progress())
+            return
         for transaction in transactions:
             with self._explain_full_disk():
                 self._store_transaction(transaction, source)
@@ -540,14 +543,6 @@ class ClusterEndpoint(Target):
         This covers packs that run during the copy, and packs from before the data was imported.
         """
         return max(bytes(self.storage.lastPack()), super().packed_tid())
-
-    def store_transactions(
-        self, transactions: Iterable[Any], source: Endpoint, progress: Callable[[], object]
-    ) -> None:
-        """Store the transactions in order, with many in flight concurrently, and resume after a failover."""
-        self.storage.copyTransactionsFrom(
-            _CopySource(transactions, source), progress=lambda transactions, size: progress()
-        )
 
 
 class _CopySource:
