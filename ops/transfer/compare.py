@@ -48,13 +48,13 @@ class MissingRecords:
     """Collects the records that `endpoint` is missing, and finally checks that a pack explains them.
 
     `other_name` is the name of the database that has the records. Uses about 16 bytes of memory for each object
-    whose latest revision is missing.
+    whose latest revision is missing. For `packed`, see `Side`.
     """
 
-    def __init__(self, endpoint: Endpoint, other_name: str) -> None:
+    def __init__(self, endpoint: Endpoint, other_name: str, packed: bytes = b"") -> None:
         self._endpoint = endpoint
         self._other_name = other_name
-        self._packed = b""
+        self._packed = packed
         self._newest = QQBTree()  # maps oid to 2 * tid, plus 1 unless the record is a deletion
 
     def add_record(self, tid: bytes, record: Any, text: str) -> None:
@@ -104,6 +104,10 @@ class MissingRecords:
                     f"{self._endpoint.name} does not, and a pack cannot have removed it: {reason}"
                 )
         return sum(tid % 2 for tid in self._newest.values()) if evidence.unreadable else 0
+
+    def has_collected_objects(self) -> bool:
+        """Return whether the endpoint lacks whole objects that the other database has. Call `check` first."""
+        return any(each % 2 for each in self._newest.values())
 
     def _collect_evidence(self, oid: int, tid: int, data: bytes | None, evidence: _Evidence) -> None:
         """Collect evidence from one record that the endpoint has."""
@@ -166,6 +170,10 @@ class Side:
     partial: bool = False
     #: Returns the transactions that are about to be copied to this side.
     upcoming: Callable[[], Iterable[Any]] = tuple
+    #: This side counts as packed at least up to this tid.
+    packed: bytes = b""
+    #: Called if this side has collected objects that the other side still has.
+    on_collected: Callable[[], object] = tuple
 
 
 def compare(
@@ -185,8 +193,8 @@ class _Comparison:
         self._left = left
         self._right = right
         self._counts = Counts()
-        self._missing_left = MissingRecords(left.endpoint, right.endpoint.name)
-        self._missing_right = MissingRecords(right.endpoint, left.endpoint.name)
+        self._missing_left = MissingRecords(left.endpoint, right.endpoint.name, left.packed)
+        self._missing_right = MissingRecords(right.endpoint, left.endpoint.name, right.packed)
         self._metadata = left.endpoint.keeps_history and right.endpoint.keeps_history
 
     def run(self, progress: Callable[[int], object]) -> Counts:
@@ -205,7 +213,10 @@ class _Comparison:
                 self._compare_transactions(one, other)
                 progress(counts.bytes - before)
                 one, other = next(left.transactions, None), next(right.transactions, None)
-        counts.unexplained = self._missing_left.check(left.upcoming) + self._missing_right.check(right.upcoming)
+        for side, missing in ((left, self._missing_left), (right, self._missing_right)):
+            counts.unexplained += missing.check(side.upcoming)
+            if missing.has_collected_objects():
+                side.on_collected()
         return counts
 
     def _add_missing_transaction(

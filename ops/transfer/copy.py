@@ -101,6 +101,8 @@ class CopyResult:
     referenced_databases: set[str] = field(default_factory=set)
     #: The revisions, of this run or an earlier one, that were copied without their blobs.
     missing_blobs: list[RevisionId] = field(default_factory=list)
+    #: See `Receipt`.
+    lacks_garbage: bool = False
 
 
 def copy(
@@ -163,6 +165,7 @@ def copy(
         check.run(bars, same_database=same_database, since=since)
         outcome.notes += check.notes
         outcome.missing_blobs += check.missing_blobs
+        outcome.lacks_garbage = check.lacks_garbage
     if (
         outcome.resumed_after != Z64
         and since == Z64
@@ -207,7 +210,8 @@ def _save_receipt(other: Endpoint, before: Position, after: Position, outcome: C
     was_rolled_back = before.epochs and compare_epochs(before, after) is not Ancestry.ANCESTOR
     if other.receipt_file is not None and not was_rolled_back:
         last, end = other.last_tid(), other.end_offset()
-        other.receipt_file.save(Receipt(after.at(last, after.pack_steps), outcome.missing_blobs), end)
+        receipt = Receipt(after.at(last, after.pack_steps), outcome.missing_blobs, outcome.lacks_garbage)
+        other.receipt_file.save(receipt, end)
 
 
 @contextmanager

@@ -20,10 +20,15 @@ RevisionId = tuple[bytes, bytes]
 
 
 class Receipt(NamedTuple):
-    """Records that the file was equal to a cluster at `position`, and that both lacked `missing_blobs`."""
+    """Records that the file was equal to a cluster at `position`, and that both lacked `missing_blobs`.
+
+    `lacks_garbage` means that the target had collected objects that the source still had. An undo or a restore in
+    the source can make them reachable again, so the next run must compare in full.
+    """
 
     position: Position
     missing_blobs: Sequence[RevisionId] = ()
+    lacks_garbage: bool = False
 
 
 class ReceiptFile:
@@ -47,13 +52,14 @@ class ReceiptFile:
             position = Position.from_message(pb.Position.FromString(bytes.fromhex(fields["position"])))
             if file.has_transaction_ending_at(fields["end"], position.last_tid):
                 blobs = [(bytes.fromhex(oid), bytes.fromhex(tid)) for oid, tid in fields["missing_blobs"]]
-                return Receipt(position, blobs)
+                return Receipt(position, blobs, fields["lacks_garbage"])
         return None
 
     def save(self, receipt: Receipt, end: int) -> None:
         """Store the receipt if possible. Its last transaction ends at the offset `end`."""
         fields = {
             "end": end,
+            "lacks_garbage": receipt.lacks_garbage,
             "position": receipt.position.to_message().SerializeToString().hex(),
             "missing_blobs": [(oid.hex(), tid.hex()) for oid, tid in receipt.missing_blobs],
         }

@@ -18,7 +18,7 @@ from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 from raftstorage.proto.util.text import format_count
 
 from .compare import DatabasesDiffer, Side, compare
@@ -39,6 +39,7 @@ class ResumeCheck:
     Attributes:
         notes: Messages for the user.
         missing_blobs: The blobs of earlier runs that neither side has.
+        lacks_garbage: Whether the target has collected objects that the source still has.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class ResumeCheck:
         self._receipt_file = source.receipt_file or target.receipt_file
         self.notes: list[str] = []
         self.missing_blobs: list[RevisionId] = []
+        self.lacks_garbage = False
 
     def run(self, bars: ProgressBars, *, same_database: bool, since: bytes) -> None:
         """Raise CommandError, with exit code 2, unless the copy can continue.
@@ -70,6 +72,8 @@ class ResumeCheck:
         equal = sum(self._compare(start, stop) for start, stop in samples)
         lacks_receipt = receipt is None and self._receipt_file is not None and self._receipt_file.is_writable
         is_proven = is_proven or (not lacks_receipt and self._is_proven_by_last_transaction())
+        if receipt is not None and self._may_lack_garbage(receipt):
+            is_proven = False
         if not is_proven:
             with bars.track_bytes("comparing with the earlier copy", target.size()) as advance:
                 if equal or _has_common_tid(source.transactions(Z64, tid), target.transactions(Z64, tid)):
@@ -98,8 +102,8 @@ class ResumeCheck:
     def _is_proven_by(self, receipt: Receipt) -> bool:
         """Return whether the cluster's epochs prove the receipt. Raises CommandError if they disprove it."""
         saved, now = receipt.position, self._position
-        if not self._is_export:  # a pack of the target may have removed objects that the source still uses
-            return compare_epochs(saved, now) is Ancestry.ANCESTOR and saved.pack_steps == now.pack_steps
+        if not self._is_export:
+            return compare_epochs(saved, now) is Ancestry.ANCESTOR
         if compare_epochs(saved, now) is Ancestry.ANCESTOR:
             return compare_positions(saved, now, self._find_in_source) is Ancestry.ANCESTOR
         # A lost pack need not have affected the file, so only lost transactions are a reason to refuse.
@@ -109,6 +113,11 @@ class ResumeCheck:
                 f"the database was rolled back, and has lost transaction {self._tid.hex()}"
             )
         return False
+
+    def _may_lack_garbage(self, receipt: Receipt) -> bool:
+        """Return whether a pack of the target may have removed objects that the source can use again."""
+        is_packed_since = not self._is_export and receipt.position.pack_steps != self._position.pack_steps
+        return receipt.lacks_garbage or is_packed_since
 
     def _is_proven_by_last_transaction(self) -> bool:
         """Return whether both sides have the target's last transaction, and no pack has come between them."""
@@ -127,18 +136,31 @@ class ResumeCheck:
         return find_in_cluster(self._source.storage.cluster, tid)
 
     def _compare(self, start: bytes, stop: bytes, progress: Callable[[int], object] | None = None) -> int:
-        """Compare the records from `start` to `stop`, and count the common transactions."""
+        """Compare the records from `start` to `stop`, and count the common transactions.
+
+        Only the full comparison has `progress`. It also checks the records that `--current` has left out.
+        """
         source, target = self._source, self._target
-        upcoming = partial(source.transactions, next_tid(self._tid))
+        target_side = Side(
+            target,
+            target.transactions(start, stop),
+            partial=self._current_only and progress is None,
+            upcoming=partial(source.transactions, next_tid(self._tid)),
+            packed=MAX_TID if self._current_only else b"",
+            on_collected=self._record_collected,
+        )
         try:
             return compare(
                 Side(source, source.transactions(start, stop)),
-                Side(target, target.transactions(start, stop), self._current_only, upcoming),
+                target_side,
                 progress,
                 with_blobs=False,
             ).transactions
         except DatabasesDiffer as error:
             raise self._not_an_earlier_state(str(error)) from None
+
+    def _record_collected(self) -> None:
+        self.lacks_garbage = True
 
     def _not_an_earlier_state(self, reason: str) -> CommandError:
         return CommandError(

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 from contextlib import closing, contextmanager
+from functools import partial
 
 import pytest
 import transaction
@@ -97,8 +99,12 @@ def test_copies_stay_incremental_until_the_other_storage_is_packed(tmp_path, db_
     assert len(full_comparisons) == (1 if kind == "path" else 2)  # only a receipt survives the cluster's pack
 
 
-@pytest.mark.parametrize("is_export", [True, False])
-def test_an_object_that_only_the_target_has_collected_must_not_return(tmp_path, db_address, is_export):
+# FileStorage does not pack a file from `export --current`, because all its transactions have the packed status.
+@pytest.mark.parametrize(("is_export", "current_only"), [(True, False), (False, False), (False, True)])
+@pytest.mark.parametrize("runs_between", [0, 2])
+def test_an_object_that_only_the_target_has_collected_must_not_return(
+    tmp_path, db_address, is_export, current_only, runs_between
+):
     file = tmp_path / "Data.fs"
     source, target, run = (db_address, file, run_export) if is_export else (file, db_address, run_import)
     with opened(source) as db:
@@ -106,9 +112,12 @@ def test_an_object_that_only_the_target_has_collected_must_not_return(tmp_path, 
         with db.transaction() as connection:
             del connection.root()["a"]
         count(db, "bbb")
+    run = partial(run, current_only=current_only)
     run(file, db_address)
     with opened(target) as db:
         db.pack()
+    for _ in range(runs_between):
+        run(file, db_address)
     with opened(source) as db:
         db.undo(db.undoInfo(3, 4)[0]["id"])
         transaction.commit()
@@ -140,3 +149,40 @@ def test_an_import_remembers_the_blobs_that_it_did_not_find(tmp_path, db_address
     with pytest.raises(CommandError, match="import into an empty database"):
         run_import(file, db_address, blob_dir=tmp_path / "blobs")
     assert not full_comparisons
+
+
+@pytest.mark.parametrize("number", [0, *(pytest.param(each, marks=pytest.mark.thorough) for each in range(1, 24))])
+def test_repeated_copies_match_a_model_through_packs_and_undos(tmp_path, db_address, seed, number):
+    rng, file = random.Random(seed + number), tmp_path / "Data.fs"
+    source, target, run = rng.choice([(db_address, file, run_export), (file, db_address, run_import)])
+    current_only, is_target_packed = rng.random() < 0.5, False
+    model, before = {}, None  # `before` is the model before the last transaction, if that can be undone
+    for _ in range(6):
+        with opened(source) as db:
+            for name in rng.choices("abc", k=rng.randint(1, 3)):
+                if before is not None and rng.random() < 0.4:
+                    db.undo(db.undoInfo(0, 1)[0]["id"])
+                    transaction.commit()
+                    model, before = before, None
+                elif name in model and rng.random() < 0.6:
+                    with db.transaction() as connection:
+                        del connection.root()[name]
+                    model, before = {key: n for key, n in model.items() if key != name}, model
+                else:
+                    count(db, name)
+                    model, before = model | {name: model.get(name, 0) + 1}, model
+            if rng.random() < 0.2:
+                db.pack()
+                before = None
+        try:
+            run(file, db_address, current_only=current_only, same_database=True)
+        except CommandError as error:
+            if is_target_packed and "refers to it. Nothing was written" in str(error):
+                return
+            raise
+        with opened(target) as db:
+            with db.transaction() as connection:
+                assert {name: each["n"] for name, each in connection.root().items()} == model
+            if rng.random() < 0.3:
+                db.pack()
+                is_target_packed = True
