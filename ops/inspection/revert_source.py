@@ -7,7 +7,7 @@ from itertools import chain, islice
 
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.ancestry import compare_restore_point
+from raftstorage.ops.ancestry import compare_restore_point, read_position, was_committed_separately
 from raftstorage.ops.backups.restore_targets import find_backup
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto.epochs import Ancestry
@@ -33,6 +33,7 @@ class RevertSource:
         self._refusal = f"cannot revert from {archive.store.name}"
         self._storage = storage
         self._force = force
+        self._positions = archive.manifest.position, read_position(storage.cluster)
         last = self.backup.lastTransaction()
         ancestry = compare_restore_point(archive, archive.latest_state(last), storage.cluster)
         # Objects that the backup has up to this tid are known to be the database's objects.
@@ -74,6 +75,8 @@ class RevertSource:
         return next((tid for tid, oid in latest_first if self._has_revision_in_common(oid, tid)), Z64)
 
     def _has_revision_in_common(self, oid: bytes, tid: bytes) -> bool:
+        if was_committed_separately(*self._positions, tid):
+            return False
         try:
             is_reached = tid <= self._storage.lastTransaction()
             return is_reached and self.backup.loadSerial(oid, tid) == self._storage.loadSerial(oid, tid)

@@ -75,6 +75,26 @@ def test_databases_that_belong_together_are_restored_and_undone_together(nodes, 
     assert "also in the database site" in run("undo", undone["tid"], "--database", catalog)
 
 
+def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(nodes, backup):
+    with open_ledgers(nodes, "site", "catalog") as ledgers:
+        joint = ledgers.transfer("equal", "site", "catalog").hex()
+        ledgers.transfer("later", "site")
+    run("backup", backup, "--from", f"{nodes}/catalog")
+    for command in (
+        ("restore", backup, "--in-place", "--yes", "--to"),
+        ("revert", "0x0", "--backup", backup, "--database"),
+    ):
+        assert "of another database" in run(*command, f"{nodes}/site", "--at", joint, status=1)
+
+
+def test_an_export_to_another_database_records_its_gap(nodes):
+    with open_database(f"{nodes}/site") as db:
+        last = update(db, visits=1)
+    run("export", f"raftstorage://{nodes}/catalog", "--from", f"{nodes}/site", "--current")
+    with closing(ClientStorage(f"{nodes}/catalog")) as copy:
+        assert copy.lastPack().hex() == last
+
+
 def test_a_foreign_backup_and_an_oversized_restore_are_refused(nodes, backup):
     with open_database(f"{nodes}/catalog"), open_database(f"{nodes}/site") as db:
         for name in "ab":
