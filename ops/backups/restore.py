@@ -83,6 +83,12 @@ def restore_transactions(
         if needs_root_mark and target.read_point() != Z64:  # older nodes hold the mark only in the root
             gc_marker.mark(target)
         skip_issued_oids(archive, target)
+        if gc_marker.has_mark(target) and not gc_marker.is_marked(target):
+            # Marking the root takes a transaction, after which the database would differ from its backup.
+            log.warning(
+                "warning: clients before 0.3.0 cannot see the restored database's keep-garbage mark. Run "
+                "`raftstorage keep-garbage` on it before they pack it, or they may delete referenced objects"
+            )
 
 
 def skip_issued_oids(archive: Archive, target: Cluster) -> None:

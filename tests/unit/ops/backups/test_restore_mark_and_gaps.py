@@ -50,7 +50,7 @@ def restore(archive, point, target):
 
 
 @pytest.mark.parametrize("how", ["not at all", "state", "older client", "older job", "undone"])
-def test_a_restore_takes_the_latest_mark(db, archive, target, how):
+def test_a_restore_takes_the_latest_mark(db, archive, target, how, caplog):
     cluster, before = db.storage.cluster, change(db)
     back_up(archive, cluster)
     if how == "state":
@@ -64,6 +64,7 @@ def test_a_restore_takes_the_latest_mark(db, archive, target, how):
         archive.publish(lambda old: replace(old, keeps_garbage=None))
     restore(archive, before, target)
     assert gc_marker.has_mark(target.cluster) == (how != "not at all")
+    assert ("raftstorage keep-garbage" in caplog.text) == (how != "not at all")
     assert target.lastTransaction() == before
 
 
