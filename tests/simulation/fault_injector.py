@@ -67,6 +67,11 @@ class FaultInjector:
             case "set the clock of":
                 for node in nodes:
                     node.clock_offset += fault.number
+            case "slow the ticks of":  # a deposed leader then takes longer to step down
+                for node in (each for each in nodes if each.up):
+                    set_tick = partial(setattr, node.driver, "_tick_seconds")
+                    set_tick(node.tick_seconds * fault.number)
+                    self._world.after(fault.seconds, partial(set_tick, node.tick_seconds))
             case "fill the disk of" | "slow the disk of":
                 for node in nodes:
                     self._degrade_disk(node, fault)

@@ -26,15 +26,18 @@ POLL_SECONDS = 0.04
 
 def draw_witness_faults(rng: random.Random, nodes: Sequence[int], seconds: float) -> tuple[Fault, ...]:
     """Add a learner, and repeatedly depose a leader that keeps a minority of the voters, among other faults."""
-    faults = [Fault(0.0, MEMBERSHIP, (LEADER,), 0.0, "let in", 1)]
+    faults = [
+        Fault(0.0, MEMBERSHIP, (LEADER,), 0.0, "let in", 1),
+        Fault(0.1, "slow the disk of", (LEADER,), 0.4, number=0.2),
+    ]
     for at in (rng.uniform(0.1, 0.3) * seconds, rng.uniform(0.6, 0.7) * seconds):
         clients = "".join(rng.sample(rng.choice(("1100", "1110")), 4))
         faults += [
-            Fault(at - 0.2, "crowd the elections of", (), 1.5),
+            Fault(at, "slow the ticks of", (LEADER,), 1.5, number=5),
             Fault(at, rng.choice(("split", "split", "part")) + " a minority with", (LEADER,), 1.5, clients),
         ]
     others = draw_faults(rng, nodes, seconds, ("grow and cut", "membership", "hand over", "slow disk", "kill"))
-    return (*faults, *others[:8])
+    return (*faults, *others[: rng.choice((0, 4, 8))])
 
 
 class WitnessClient(SimClient):

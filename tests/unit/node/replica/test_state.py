@@ -1,0 +1,36 @@
+"""The conditions under which a leader lets witnesses confirm a read."""
+
+from types import SimpleNamespace
+
+import pytest
+from raftstorage.node.raft.types import Role
+from raftstorage.node.replica.state import DriverView
+
+
+def leader(**changes):
+    """Return the view of node 1 of five, on a mock Raft core."""
+    core = SimpleNamespace(
+        node_id=1, role=Role.LEADER, term=3, commit_index=9, membership_index=9, voters=({1, 2, 3, 4, 5},)
+    )
+    vars(core).update(changes)
+    view = DriverView()
+    view._core, view._running, view._ready_term, view.databases = core, True, 3, SimpleNamespace(applied_index=9)
+    return view
+
+
+def test_witnesses_must_be_distinct_voters_that_complete_a_majority():
+    assert list(filter(leader().can_read_with_witnesses, ([2], [2, 2], [1, 2], [2, 6], [2, 3]))) == [[2, 3]]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param({"role": Role.FOLLOWER}, id="deposed"),
+        pytest.param({"term": 4}, id="no commit in its term"),
+        pytest.param({"commit_index": 10}, id="unapplied entry"),
+        pytest.param({"membership_index": 10}, id="uncommitted membership"),
+        pytest.param({"voters": ({1, 2, 3}, {1, 2, 3, 4})}, id="joint consensus"),
+    ],
+)
+def test_a_majority_is_not_enough(changes):
+    assert not leader(**changes).can_read_with_witnesses([2, 3])
