@@ -278,6 +278,8 @@ class Hosting:
         elif self._tellers:
             await self._call(self._tellers[0].loop, self._tellers[0].straggle())
             await self._check_crossing_commits()
+            slow, fast = self._tellers
+            await asyncio.gather(self._call(slow.loop, slow.cross(0)), self._call(fast.loop, fast.overtake()))
         if self.plan.has_busy_neighbour:
             number = max(tenant.number for tenant in self.tenants) + 1
             self._propose([command_prefix(number)] * (FLOOD_RETENTION + 1))

@@ -154,6 +154,13 @@ class Teller:
             return self._world.now - begun < MIN_JOIN_TIMEOUT_SECONDS
         return False
 
+    async def overtake(self) -> None:
+        """Change the account of another teller's `cross(0)` while it waits for its second participant."""
+        client, oid = self.clients[0], self._bank.accounts[0][0]
+        await asyncio.sleep(CROSSING_DELAY_SECONDS / 2)
+        with suppress(ClusterError, Refused):
+            await client.commit(lambda values: self._add(values, oid, 0), [oid], one_phase=True)
+
     async def _read_cut(self) -> None:
         """Ask for the last tids as `ClientStorage.last_transactions` does.
 
