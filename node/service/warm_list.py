@@ -13,6 +13,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 
 from raftstorage.node.service.responses import Responder
@@ -47,11 +48,13 @@ class WarmList:
     """Counts how often each object of one database was reported. Use it from the event loop.
 
     A node may have many databases, so the counts are kept serialized: `state` holds the oids, most reported first,
-    followed by one byte for each oid's count.
+    followed by one byte for each oid's count. Rebuilding a full `state` takes milliseconds, so small reports are
+    collected first.
     """
 
     def __init__(self) -> None:
         self.state = b""
+        self._pending = bytearray()  # the reported oids that `state` does not count yet
         self._reported_oids = 0  # since the counts were last halved
         self._next_start = 0.0
 
@@ -63,7 +66,16 @@ class WarmList:
         responder(pb.Event(warm_list=self.schedule_warm_up(now())))
 
     def count_report(self, oids: bytes) -> None:
-        """Count each of the concatenated `oids` once. Objects with equal counts keep their order."""
+        """Count each of the concatenated `oids` once."""
+        self._pending += b"".join(dict.fromkeys(split_oids(oids)))
+        if 2 * (len(self._pending) // 8) >= len(self.state) // 9:
+            self.merge_reports()
+
+    def merge_reports(self) -> bool:
+        """Add the collected reports to `state`, and return whether there were any. Ties keep their order."""
+        if not self._pending:
+            return False
+        oids, self._pending = bytes(self._pending), bytearray()
         split = len(self.state) // 9 * 8
         earlier = self.state[split:]
         self._reported_oids += len(oids) // 8
@@ -71,16 +83,20 @@ class WarmList:
             self._reported_oids = 0
             earlier = bytes(count // 2 for count in earlier).rstrip(b"\0")
         counts = Counter(dict(zip(split_oids(self.state[:split]), earlier, strict=False)))
-        counts.update(dict.fromkeys(split_oids(oids)).keys())
+        counts.update(split_oids(oids))
         ranked = sorted(counts, key=counts.__getitem__, reverse=True)[:MAX_COUNTED_OIDS]
+        for oid in takewhile(lambda each: counts[each] > _MAX_COUNT, ranked):
+            counts[oid] = _MAX_COUNT
         self.state = b"".join(ranked) + bytes(map(counts.__getitem__, ranked))
+        return True
 
     def schedule_warm_up(self, current_time: float) -> pb.WarmList:
         """Return the list for one client, with the delay after which the earlier clients should have finished."""
-        count = min(len(self.state) // 9, MAX_WARM_OIDS)
         delay = max(0.0, self._next_start - current_time)
         if delay > MAX_DELAY_SECONDS:
             return pb.WarmList()
+        self.merge_reports()
+        count = min(len(self.state) // 9, MAX_WARM_OIDS)
         self._next_start = current_time + delay + count / WARM_UP_OBJECTS_PER_SECOND
         return pb.WarmList(oids=self.state[: 8 * count], delay_ms=round(1000 * delay))
 
@@ -115,6 +131,9 @@ class WarmListFiles:
 
     async def save(self) -> None:
         """Write the lists that have changed, and remove the files of dropped databases."""
+        for warm_list in list(self._lists().values()):
+            if warm_list.merge_reports():
+                await asyncio.sleep(0)
         states = {name: each.state for name, each in self._lists().items()}
         if states != self._saved:
             changed = {name: state for name, state in states.items() if state != self._saved.get(name)}

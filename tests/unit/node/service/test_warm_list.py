@@ -61,3 +61,12 @@ def test_corrupt_files_are_ignored_and_those_of_dropped_databases_removed(tmp_pa
 def test_disk_error_is_only_logged(tmp_path, caplog):
     asyncio.run(WarmListFiles(tmp_path / "missing" / "warm", lambda: {"shop": reported([1])}).save())
     assert "failed to save the warm lists" in caplog.text
+
+
+def test_small_reports_are_merged_only_when_the_list_is_requested_or_saved(tmp_path):
+    warm_list = reported(block(0), *[[7]] * 300)
+    assert warm_list.state == reported(block(0)).state
+    assert warm_list.schedule_warm_up(0).oids.startswith(join([7, 0]))
+    warm_list.count_report(join([5]))
+    asyncio.run(WarmListFiles(tmp_path, lambda: {"shop": warm_list}).save())
+    assert (tmp_path / "shop").read_bytes()[4:].startswith(join([7, 5]))
