@@ -214,6 +214,10 @@ class RecordCache:
                 else min(as_of, max(self._tracked_after, self._recent_changes.get(oid, Z64)))
             )
 
+    def is_tracking_since(self, as_of: bytes) -> bool:
+        """Return whether all changes after `as_of` are tracked. If not, `store` rejects current revisions."""
+        return as_of >= self._tracked_after
+
     def is_still_valid(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
         """Return whether a revision that a replica reported at `as_of` is still valid at `invalidated_through`."""
         if self._tracked_after <= as_of == self._invalidated_through:

@@ -219,7 +219,8 @@ class ReadAhead:
                 referrer.scan_classes.add(referrer.prefix)
             position, is_in_order = referrer.locate_miss(oid)
             credit = self._referrers.credit_of(referrer)
-            credit.record_miss(is_in_order=is_in_order)
+            # In an old snapshot, a batch may not have avoided the miss, because the cache rejects most records.
+            credit.record_miss(is_in_order=is_in_order and self._cache.is_tracking_since(previous_tid(before)))
             window = self._limit_batch(MAX_SIBLINGS, credit) if credit.balance >= _MIN_START_CREDIT else 0
             self._initial_window = window
         if not window:

@@ -492,3 +492,22 @@ def test_scans_and_batches_are_released(
     batches = db.storage._loader.read_ahead._batches
     assert [batch.scan is None for batch in batches] == [True, True, True, False, False]
     assert len(batches[-1].scan.seen) < 100 and count_round_trips(filled) < 30
+
+
+def test_siblings_that_the_cache_rejects_stop_being_fetched(filled, open_db, monkeypatch) -> None:
+    """A snapshot from before the client opened cannot cache revisions that are still current."""
+    db = open_db()
+    then = db.lastTransaction()
+    with db.transaction() as connection:
+        connection.root()["later"] = True
+    fetched, store = [], readahead.store_in_cache
+
+    def count_and_store(cache, records, *arguments, **options):
+        fetched.extend(records)
+        return store(cache, records, *arguments, **options)
+
+    monkeypatch.setattr(readahead, "store_in_cache", count_and_store)
+    connection = open_db().open(transaction.TransactionManager(), at=then)
+    assert numbers(connection.root()["list"]) == list(range(VALUES))
+    connection.close()
+    assert 0 < len(fetched) < 2 * VALUES
