@@ -93,7 +93,8 @@ class CacheFile:
         Logs a warning and returns None if another process holds the lock or the lock file cannot be created.
         """
         try:
-            path.absolute().parent.mkdir(parents=True, exist_ok=True)
+            path = path.absolute()  # the process may change its working directory
+            path.parent.mkdir(parents=True, exist_ok=True)
             lock = FileLock.try_acquire(Path(f"{path}.lock"))
         except OSError as error:
             log.warning("persistent cache disabled: %s", error)
@@ -148,7 +149,7 @@ class CacheFile:
         return True
 
     def _connect(self) -> sqlite3.Connection:
-        self._path.absolute().parent.mkdir(parents=True, exist_ok=True)  # a cleaner may have removed the directory
+        self._path.parent.mkdir(parents=True, exist_ok=True)  # a cleaner may have removed the directory
         database = sqlite3.connect(self._path, timeout=_LOCK_TIMEOUT_SECONDS, isolation_level=None)
         # Without exclusive locking, SQLite needs file-backed shared memory, which NFS and many other mounts do not
         # support.

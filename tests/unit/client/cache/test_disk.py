@@ -428,3 +428,16 @@ def test_a_killed_process_leaves_a_complete_save_or_nothing(path: Path) -> None:
             assert len(contents) == 200
             assert set(contents.values()) == {Revision(origin.tid * 500, origin.tid, None)}
         file.close()
+
+
+def test_relative_path_survives_a_change_of_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    unrelated = tmp_path / "elsewhere" / "cache"
+    unrelated.parent.mkdir()
+    unrelated.write_bytes(b"another file")
+    monkeypatch.chdir(tmp_path)
+    file = CacheFile.open(Path("cache"))
+    monkeypatch.chdir(unrelated.parent)
+    file.save(filled(), "cluster")
+    file.close()
+    assert unrelated.read_bytes() == b"another file"
+    assert (tmp_path / "cache").exists()
