@@ -40,7 +40,7 @@ def test_replicas_share_the_reads(
     wait_for(lambda: all(cluster.status(i).last_tid == tid for i in range(3)), "every replica to apply the commit")
 
     before = [loads_served(metrics(cluster.metrics_address(i))) for i in range(3)]
-    readers = [open_storage(cluster.addresses) for _ in range(4)]
+    readers = [open_storage(cluster.addresses, warm_start=False) for _ in range(4)]
     for n, oid in enumerate(oids):
         assert readers[n % 4].loadBefore(oid, maxtid) == (b"data of " + oid, tid, None)
     shares = [loads_served(metrics(cluster.metrics_address(i))) - before[i] for i in range(3)]
@@ -52,12 +52,13 @@ def test_replicas_share_the_reads(
 def test_a_connection_reads_its_snapshot_from_the_last_replica(
     cluster: LocalCluster, open_storage: Callable[..., Any], wait_for: Callable[..., Any]
 ) -> None:
-    db = ZODB.DB(open_storage(cluster.addresses))
+    db = ZODB.DB(open_storage(cluster.addresses, cache_size=0))  # every load must reach a replica
     with db.transaction() as connection:
         for n in range(60):
             connection.root()[n] = PersistentMapping(value=f"old {n}")
     manager = transaction.TransactionManager()
     reader = db.open(manager)
+    reader.cacheMinimize()
     root = reader.root()
     assert root[0]["value"] == "old 0"  # fixes the snapshot; objects 1 to 59 are not loaded yet
 
