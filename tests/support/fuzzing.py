@@ -127,7 +127,16 @@ part_bodies = st.one_of(
 few = st.one_of(st.just(0), st.integers(0, 3), small)
 calls: dict[str, st.SearchStrategy[Any]] = {
     "hello": st.builds(pb.Hello, protocol_version=small, client_id=st.text(max_size=40), after_tid=octets),
-    "load_before": st.builds(pb.LoadBefore, oid=octets, before=octets, at_least=at_least, in_pieces=st.booleans()),
+    "load_before": st.builds(
+        pb.LoadBefore,
+        oid=octets,
+        before=octets,
+        at_least=at_least,
+        in_pieces=st.booleans(),
+        siblings=st.lists(octets, max_size=2),
+    ),
+    "report_loads": st.builds(pb.ReportLoads, oids=octets),
+    "get_warm_list": st.builds(pb.GetWarmList),
     "load_serial": st.builds(
         pb.LoadSerial, oid=octets, serial=octets, at_least=at_least, in_pieces=st.booleans(), piece=few
     ),
@@ -138,7 +147,7 @@ calls: dict[str, st.SearchStrategy[Any]] = {
     "abort": st.builds(pb.Abort, transaction_id=identities),
     "commit": st.builds(pb.Commit, transaction_id=identities, transaction=bodies, parts=few),
     "allocate_oids": st.builds(pb.AllocateOids, count=small),
-    "read_barrier": st.builds(pb.ReadBarrier),
+    "read_barrier": st.builds(pb.ReadBarrier, witnesses=st.lists(few, max_size=3), term_only=st.booleans()),
     "read_transactions": st.builds(
         pb.ReadTransactions,
         start=octets,

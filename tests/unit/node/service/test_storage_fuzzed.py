@@ -37,6 +37,8 @@ KINDS = {
     "commit": "committed",
     "allocate_oids": "oids",
     "read_barrier": "read_point",
+    "report_loads": "warm_list",
+    "get_warm_list": "warm_list",
     "read_transactions": "transactions",
     "size": "size",
     "blob_chunk": "blob_stored",
