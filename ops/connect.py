@@ -91,12 +91,13 @@ def open_objects(database: str, wait_timeout: float, *, read_only: bool = False)
     if is_backup_uri or "://" in database:
         if read_only and not is_backup_uri:  # a backup is always read-only
             database += f"{'&' if '?' in database else '?'}read_only=1"
-        with open_database(database) as db:
+        with open_database(database) if is_backup_uri else open_database(database, warm_start=False) as db:
             yield db
         return
     with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
         options: dict[str, Any] = {"read_only": read_only, "wait_timeout": wait_timeout, "blob_dir": blobs}
-        with open_or_connect(database, partial(open_database, consistency="linearizable", **options)) as db:
+        opener = partial(open_database, consistency="linearizable", warm_start=False, **options)
+        with open_or_connect(database, opener) as db:
             yield db
 
 

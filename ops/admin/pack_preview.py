@@ -75,7 +75,9 @@ class PackPreview:
 
 def preview_pack(addresses: str, tid: bytes, collect: bool | None, timeout: float) -> PackPreview:
     """Read every transaction, and return what `ops.admin.pack.pack` would remove with the same arguments."""
-    opener = partial(ClientStorage, read_only=True, consistency="linearizable", wait_timeout=timeout)
+    opener = partial(
+        ClientStorage, read_only=True, consistency="linearizable", wait_timeout=timeout, warm_start=False
+    )
     with closing(open_or_connect(addresses, opener)) as storage:
         storage.sync()
         cluster, last = storage.cluster, storage.lastTransaction()

@@ -68,7 +68,7 @@ def open_read_only(location: str, wait_timeout: float) -> Iterator[Any]:
         return
     with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
         options: dict[str, Any] = {"read_only": True, "wait_timeout": wait_timeout, "blob_dir": blobs}
-        open_there = partial(open_storage, options=options)
+        open_there = partial(open_storage, options=options | {"warm_start": False})
         storage = open_there(location) if "://" in location else open_or_connect(location, open_there)
         try:
             yield storage

@@ -190,7 +190,7 @@ def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> I
     from raftstorage.ops.connect import check_addresses
 
     check_addresses(addresses)
-    opener = partial(open_database, wait_timeout=wait_timeout, read_only=read_only)
+    opener = partial(open_database, wait_timeout=wait_timeout, read_only=read_only, warm_start=False)
     with (
         tempfile.TemporaryDirectory(prefix="raftstorage-revert-") as blobs,
         open_or_connect(addresses, partial(opener, blob_dir=blobs)) as db,

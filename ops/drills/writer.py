@@ -39,7 +39,7 @@ def open_storage(addresses: str, **options: Any) -> Any:
     """Open a ClientStorage. `addresses` has the format of `DrillTarget.addresses`."""
     from raftstorage.client.config.uri import resolve_cluster
 
-    return resolve_cluster(f"raftstorage://{addresses}", **options)[0]()
+    return resolve_cluster(f"raftstorage://{addresses}", warm_start=False, **options)[0]()
 
 
 def main(addresses: str, number: int, wait_timeout: float) -> None:

@@ -503,6 +503,7 @@ class ClusterEndpoint(Target):
                 commit_timeout=2 * wait_timeout,
                 read_only=read_only,
                 cache_size=CACHE_BYTES,
+                warm_start=False,
                 blob_dir=blobs,
                 blob_cache_size=min(BLOB_CACHE_BYTES, shutil.disk_usage(blobs).free // 4),
             )

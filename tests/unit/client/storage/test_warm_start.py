@@ -10,6 +10,12 @@ from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage import warm_start
 from raftstorage.client.storage.load import MAX_TID
+from raftstorage.ops.admin.pack_preview import preview_pack
+from raftstorage.ops.browser.source import open_read_only
+from raftstorage.ops.commands import revert
+from raftstorage.ops.connect import open_client, open_objects
+from raftstorage.ops.drills.writer import open_storage
+from raftstorage.ops.transfer.endpoints import ClusterEndpoint
 from raftstorage.proto import MAX_SIBLINGS, MAX_WARM_OIDS
 from raftstorage.proto import storage_pb2 as pb
 
@@ -174,3 +180,16 @@ def test_malformed_requests_are_refused(connect):
         with pytest.raises(RequestRefused, match="at most"):
             cluster.read(call)
     assert cluster.read(Call("report_loads", pb.ReportLoads(oids=bytes(8 * MAX_WARM_OIDS)))).HasField("warm_list")
+
+
+def test_commands_neither_warm_up_nor_report(hosting, monkeypatch):
+    monkeypatch.setattr(warm_start.WarmStart, "__init__", lambda *_: pytest.fail("a command starts warm"))
+    addresses = f"{hosting.addresses}/shop"
+    for location in (addresses, f"raftstorage://{addresses}"):
+        hosting.enter_context(open_objects(location, NEVER))
+        hosting.enter_context(open_read_only(location, NEVER))
+    hosting.enter_context(revert._open_database(addresses, NEVER, read_only=True))
+    open_storage(addresses).close()
+    hosting.enter_context(ClusterEndpoint(addresses, NEVER))
+    with open_client(addresses, NEVER, "show") as storage:
+        preview_pack(addresses, storage.lastTransaction(), False, NEVER)
