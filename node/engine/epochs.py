@@ -62,6 +62,10 @@ class Epochs:
         if self._leader_id == state.shared.leader_id and self._known.epochs[-1].is_restored == is_restored:
             return
         self._leader_id = state.shared.leader_id
+        if state.site_role.takeover and not self._known.epochs:
+            # The site was promoted under an older release. Its former source may have recorded epochs, so mark the
+            # history so far as UNRECORDED. Otherwise that source's copies would take this site for rolled back.
+            self._known = self._known.at(state.last_tid)
         # One leader writes to many databases, and may write to a database again after a switchover and back.
         seed = self._leader_id + state.number.to_bytes(8, "big") + index.to_bytes(8, "big")
         self._known = self.position.begin_epoch(

@@ -10,7 +10,7 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import UNRECORDED, Epoch, Position
+from raftstorage.proto.epochs import UNRECORDED, Ancestry, Epoch, Position, Presence, compare
 
 from tests.support.engines import MemoryEngine
 from tests.unit.node.engine.commands import feed, p64
@@ -21,9 +21,14 @@ SOURCE = Position(p64(20), 0, (Epoch(b"a", p64(0), 0), Epoch(b"b", p64(10), 0)))
 
 def start(level=EPOCHS_LEVEL):
     engine = MemoryEngine()
-    engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, replace(Membership.initial({1: "a:1"}), level=level).encode()))
-    elect(engine, b"1")
+    set_level(engine, level)
     return engine
+
+
+def set_level(engine, level):
+    membership = replace(Membership.initial({1: "a:1"}), level=level)
+    engine.apply(Entry(1, engine.applied_index + 1, EntryKind.MEMBERSHIP, membership.encode()))
+    elect(engine, b"1")
 
 
 def elect(engine, name):
@@ -79,3 +84,17 @@ def test_nothing_is_stored_while_a_member_is_older():
     set_site_role(engine, open=pb.Open(takeover=TAKEOVER))
     assert write(engine, 5).tid
     assert engine.state.store.get("meta", EPOCHS_KEY) is None
+
+
+@pytest.mark.parametrize(
+    ("presence", "expected"), [(Presence.FOUND, Ancestry.ANCESTOR), (Presence.PACKED, Ancestry.ASSUMED)]
+)
+def test_copies_of_the_old_primary_continue_from_a_site_that_was_promoted_before_its_upgrade(presence, expected):
+    engine = start(EPOCHS_LEVEL - 1)
+    follow(engine)
+    feed(engine, replicated_commit(20, 1))
+    set_site_role(engine, open=pb.Open(takeover=TAKEOVER))
+    set_level(engine, EPOCHS_LEVEL)
+    write(engine, 30)
+    packed_copy = SOURCE._replace(pack_steps=1)
+    assert compare(packed_copy, engine.epochs.position, lambda _: presence, is_same_timeline=True) is expected
