@@ -68,6 +68,8 @@ FUTURE_TOLERANCE_SECONDS = IDLE_PUBLISH_INTERVAL_SECONDS + MAX_CLOCK_SKEW_SECOND
 #: A manifest that was read longer ago than this is reloaded, because another process may have written since.
 MANIFEST_REFRESH_SECONDS = 60.0
 MANIFEST, SEGMENTS, BLOBS = "BACKUP-", "segments/", "blobs/"
+#: The directory in which `backup --all` keeps the backups of the named databases.
+DATABASES = "databases"
 _MANIFEST = re.compile(rf"{MANIFEST}(\d{{12}})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}([0-9a-f]{{16}})-[0-9a-f]{{8}}\.zst")
 #: The last line of a manifest: the SHA-256 of everything before it.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import shutil
 import tempfile
@@ -23,9 +24,11 @@ from raftstorage.proto.tids import Z64, format_tid_time, next_tid, previous_tid,
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
 from .locations import open_store
-from .manifest import Archive, SegmentInfo
+from .manifest import DATABASES, Archive, SegmentInfo
 from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
 from .stores import BackupError, Missing
+
+log = logging.getLogger(__name__)
 
 #: Greater than every real tid.
 _MAX_TID = b"\x7f" + b"\xff" * 7
@@ -85,7 +88,8 @@ class BackupStorage:
     Nothing is restored: data is fetched from the backup on demand. Methods that would write raise ReadOnlyError.
 
     Args:
-        place: The backup's location: a directory, or a URL such as s3://bucket/prefix.
+        place: The backup's location: a directory, or a URL such as s3://bucket/prefix. For a backup of several
+            databases, this opens the default database, and logs a warning.
         at: The point in time: a datetime, a tid, or either as a string. A time without a zone is in UTC. The
             default is the latest state in the backup.
         blob_dir: The directory for downloaded blobs. The default is a temporary directory that `close` deletes.
@@ -104,6 +108,12 @@ class BackupStorage:
         key_file: str | Path | None = None,
     ) -> None:
         self._archive = Archive(open_store(place, key_file))
+        if DATABASES in self._archive.store.names():
+            problem = f"{self._archive.store.name} holds several databases"
+            advice = "For a named database, use the location that `raftstorage backup list` prints for it"
+            if not self._archive.exists:
+                raise BackupError(f"{problem}, and its default database is empty. {advice}")
+            log.warning("warning: %s, and only the default database is opened. %s", problem, advice)
         if not self._archive.exists:
             raise BackupError(f"no backup found at {place}")
         manifest = self._archive.manifest

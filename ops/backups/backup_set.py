@@ -16,7 +16,13 @@ from functools import reduce
 from typing import NamedTuple, TypeAlias
 
 from raftstorage.client.backup.locations import open_subdirectory
-from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, parse_point
+from raftstorage.client.backup.manifest import (
+    DATABASES,
+    FUTURE_TOLERANCE_SECONDS,
+    Archive,
+    NoSuchMoment,
+    parse_point,
+)
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.ancestry import is_backup_of
@@ -34,7 +40,6 @@ from raftstorage.proto.tids import (
 
 log = logging.getLogger(__name__)
 
-DATABASES = "databases"
 #: The id of a named database. The default database has the id "" in a set.
 DATABASE_ID = re.compile(r"[0-9a-f]{32}")
 

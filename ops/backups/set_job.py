@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import CLEANUP_INTERVAL_SECONDS, IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.manifest import CLEANUP_INTERVAL_SECONDS, DATABASES, IDLE_PUBLISH_INTERVAL_SECONDS
 from raftstorage.client.backup.stores import BackupError, Missing, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
@@ -19,7 +19,7 @@ from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.ancestry import is_backup_of
-from raftstorage.ops.backups.backup_set import DATABASE_ID, DATABASES, BackupSet
+from raftstorage.ops.backups.backup_set import DATABASE_ID, BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.ops.backups.job import (

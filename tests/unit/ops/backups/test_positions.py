@@ -9,7 +9,8 @@ import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
-from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.backup.storage import BackupStorage
+from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.backup_set import BackupSet
@@ -69,3 +70,16 @@ def test_a_future_tid_does_not_extend_the_common_range(archive):
     archive.publish(lambda old: replace(old, parts=[replace(old.parts[0], last=future)]))
     backups.cuts.publish(Cut(now, [CutEntry("", "1", future, Z64)]))
     assert backups.common_ranges()[-1][1] == timestamp_tid(now)
+
+
+def test_a_backup_set_is_not_silently_opened_as_one_database(db, tmp_path, caplog):
+    backups = BackupSet(open_store(str(tmp_path / "set")))
+    named = backups.archive("a" * 32)
+    writer.back_up(named, db.storage.cluster)
+    BackupStorage(named.store.name).close()
+    assert "several databases" not in caplog.text
+    with pytest.raises(BackupError, match="its default database is empty"):
+        BackupStorage(backups.store.name)
+    writer.back_up(backups.archive(""), db.storage.cluster)
+    BackupStorage(backups.store.name).close()
+    assert "several databases" in caplog.text
