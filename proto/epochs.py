@@ -78,9 +78,14 @@ class Position(NamedTuple):
             known = known.begin_epoch(UNRECORDED)
         return Position(tid, max(pack_steps, known_steps), known.epochs)
 
+    @property
+    def epoch_ids(self) -> set[bytes]:
+        """The ids of the recorded epochs."""
+        return {each.id for each in self.epochs} - {UNRECORDED}
+
     def shares_epoch(self, other: Position) -> bool:
         """Return whether both are of one database. Unlike a timeline id, an epoch survives a recovery."""
-        return bool({each.id for each in self.epochs} & {each.id for each in other.epochs} - {UNRECORDED})
+        return bool(self.epoch_ids & other.epoch_ids)
 
     @property
     def recorded(self) -> Position:

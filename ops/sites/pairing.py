@@ -1,7 +1,7 @@
 """Pairs each database of a source site with its replica at a secondary site.
 
 Each site gives a database its own id, and a name can change. Databases are therefore paired by the timeline ids
-that all sites of a database share, and by name only while the replica is still empty.
+and epochs that all sites of a database share, and by name only while the replica is still empty.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.errors import NoSuchDatabase
+from raftstorage.ops.ancestry import read_position, timeline_ids
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.proto.databases import join_database
@@ -104,16 +105,15 @@ class SiteCatalog:
                 names[each.id] = each.name
         return [SiteDatabase(key, name, BACKUP_PREFIX + backups.location(key)) for key, name in names.items()]
 
-    def read_timelines(self, database: SiteDatabase) -> tuple[set[str], bool]:
-        """Return the timeline ids of a named database, and whether it has ever had a replication source."""
+    def read_timelines(self, database: SiteDatabase) -> tuple[set[str | bytes], bool]:
+        """Return a named database's timeline and epoch ids, and whether it has ever had a replication source."""
         if is_backup(self.site):
             manifest = self._open_backups().archive(database.id).manifest
-            return {manifest.history, manifest.origin} - {""}, False
+            return {manifest.history, manifest.origin, *manifest.recorded.epoch_ids} - {""}, False
         with self._connect(database.location) as cluster:
             if cluster.cluster_id != database.id:
                 raise NoSuchDatabase(f"the database {database.location} was replaced while it was being read")
-            site = cluster.site
-            return {site.role.history, *site.names} - {""}, bool(site.lineage.origin)
+            return read_position(cluster).epoch_ids | timeline_ids(cluster), bool(cluster.site.lineage.origin)
 
 
 def pair_databases(
