@@ -16,7 +16,7 @@ from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
-from raftstorage.ops.sites.fencing import describe_distrust, require_switchover_source
+from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.replicator import switch_source
@@ -80,7 +80,9 @@ class ClusterPromotion:
         split_from = {each.id: self._complete_until(each) for each in following + remaining if not each.is_fenced}
         if following:
             try:
-                self._switch_over(databases)
+                left_out = self._switch_over(databases)
+                if force:
+                    remaining += left_out
             except ClusterError as error:
                 if not force:
                     raise self._explain(error, min(split_from.values())) from None
@@ -133,7 +135,8 @@ class ClusterPromotion:
                 failures[each.name] = CommandError(str(error))
         return failures
 
-    def _switch_over(self, databases: Sequence[SiteDatabase]) -> None:
+    def _switch_over(self, databases: Sequence[SiteDatabase]) -> list[SiteDatabase]:
+        """Switch over, and return the replicas that were left out because their source is not the primary."""
         following = [each for each in databases if each.is_following]
         first = self._open_here(following[0].location)
         role = set_site_role(first)
@@ -151,12 +154,19 @@ class ClusterPromotion:
         sources = source.list_databases()
         pairs = pair_databases(source, sources, self._target, databases)
         self._require_replicas(sources, pairs)
-        switchovers = {}
+        switchovers, left_out = {}, {}
         for each in sources:
             if (replica := pairs.get(each.id)) is not None and replica.is_following:
                 there, here = self._open_there(each.location), self._open_here(replica.location)
-                replication_id = switch_source(there, here, each.location, set_site_role(here).following)
-                require_switchover_source(there, here, each.location)
+                try:
+                    replication_id = switch_source(there, here, each.location, set_site_role(here).following)
+                    require_switchover_source(there, here, each.location)
+                except NotPrimary as error:
+                    # The default database decides for the site. A tenant can fence or move a named database.
+                    if databases[0] not in switchovers:
+                        raise
+                    left_out[replica] = error
+                    continue
                 switchovers[replica] = Switchover(there, here, each.location, new_takeover_id(), replication_id)
         for switchover in switchovers.values():
             switchover.prepare()
@@ -172,7 +182,13 @@ class ClusterPromotion:
             last = "its beginning" if tids[replica] == Z64 else format_tid_time(tids[replica])
             echo(f"database {replica.name} accepts writes, and has all transactions up to {last}")
         for each in following:
-            if each not in switchovers:
+            if each in left_out:
+                echo(
+                    f"warning: the database {each.name} is left out of the switchover: {left_out[each]}. It stays "
+                    "read-only unless you promote it with --force",
+                    err=True,
+                )
+            elif each not in switchovers:
                 echo(
                     f"warning: the database {each.name} does not exist at {source.site}, and stays read-only. "
                     f"Drop it, or run `raftstorage promote --addresses {each.location}`",
@@ -180,6 +196,7 @@ class ClusterPromotion:
                 )
         if switchovers:
             echo(f"the old primary site {source.site} is fenced")
+        return list(left_out)
 
     def _require_replicas(self, sources: Sequence[SiteDatabase], pairs: dict[str, SiteDatabase]) -> None:
         """Raise ClusterError if a database that accepts writes would stay behind, or would change its name.
@@ -189,9 +206,13 @@ class ClusterPromotion:
         for each in sources:
             replica = pairs.get(each.id)
             if each.accepts_writes and not (replica and (replica.is_following or replica.has_unfenced_source)):
-                raise ClusterError(
-                    f"the database {each.name} is not replicated here. Run `raftstorage follow --all` first"
-                )
+                advice = "Run `raftstorage follow --all` first"
+                if replica and replica.id and replica.accepts_writes and not replica.is_empty:
+                    advice = (
+                        "It accepts writes at both sites. Back up both, drop the one that you do not need, and "
+                        "run `raftstorage follow --all`"
+                    )
+                raise ClusterError(f"the database {each.name} is not replicated here. {advice}")
             if each.accepts_writes and replica and each.name not in (DEFAULT_DATABASE, replica.name):
                 raise ClusterError(
                     f"the database {each.name} is named {replica.name} here. Run `raftstorage follow --all` or "

@@ -1,0 +1,74 @@
+"""`promote --all` when one database is fenced for a third site, or has lost its timeline id."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.ops.commands.sites import _promote_database
+from raftstorage.ops.connect import ClusterConnections
+from raftstorage.ops.errors import CommandError
+from raftstorage.ops.sites.promote_all import ClusterPromotion
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import Hosting, start_nodes, write
+
+NAMES = ("1", "a", "b")
+
+
+@pytest.fixture
+def sites(tmp_path):
+    with ExitStack() as stack:
+        north, south = (
+            stack.enter_context(Hosting(stack.enter_context(start_nodes(tmp_path / name, 1)))) for name in "ns"
+        )
+        clusters = stack.enter_context(ClusterConnections("test", SECONDS, SECONDS))
+        for site in north, south:
+            site.catalog.create(NAMES[1:])
+        old, new = ({n: clusters.open_cluster(f"{site.addresses}/{n}") for n in NAMES} for site in (north, south))
+        for name in NAMES:
+            Replicator(old[name], new[name], old[name].location).begin()
+            write(north.database(name), name=name)
+
+        def fence(name):
+            third_site = f"backup:{tmp_path / 'third'}"
+            set_site_role(old[name], pb.Stand(stop=pb.Stop(takeover=os.urandom(16), site=third_site)))
+
+        def promote(force):
+            options = {"force": force, "gone": False}
+            promotion = ClusterPromotion(clusters, south.addresses, "", None, SECONDS)
+            return promotion.run(partial(_promote_database, **options), **options)
+
+        yield SimpleNamespace(old=old, new=new, fence=fence, promote=promote)
+
+
+@pytest.mark.parametrize(("force", "promoted"), [(False, {"1", "b"}), (True, set(NAMES))])
+def test_one_fenced_database_does_not_block_the_others(sites, capsys, force, promoted):
+    sites.fence("a")
+    assert set(sites.promote(force)["databases"]) == promoted
+    assert "the database a is left out" in capsys.readouterr().err
+    assert all(sites.new[name].read_point() == sites.old[name].read_point() for name in promoted)
+    assert {name for name in NAMES if set_site_role(sites.new[name]).lineage.whole} == {"1", "b"}
+
+
+def test_a_rival_promotion_of_the_whole_site_blocks_all_databases(sites):
+    sites.fence("1")
+    with pytest.raises(CommandError, match="Nothing was fenced"):
+        sites.promote(force=False)
+    assert not set_site_role(sites.old["b"]).stopped
+
+
+def test_a_replica_is_paired_by_an_epoch(sites):
+    old, new = sites.old["a"], sites.new["a"]
+    follower = Replicator(old, new, old.location)
+    follower.begin()
+    follower.catch_up()
+    # A mock of a primary that was recovered from a volume older than the timeline id that the replica knows.
+    set_site_role(new, pb.Stand(follow=pb.Follow(following=os.urandom(16), site=old.location, history="lost")))
+    assert set(sites.promote(force=False)["databases"]) == set(NAMES)
