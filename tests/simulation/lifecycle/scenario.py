@@ -64,6 +64,8 @@ def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
         stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
         stack.enter_context(world.running())
         stack.enter_context(programs.in_simulation())
+        # The warning about a backup set names the temporary directory, which would change the digest.
+        stack.enter_context(mock.patch("raftstorage.client.backup.storage.log"))
         steps = Steps(world, sites, directory, counts)
         program = programs.start("operator", sites[0], lambda: steps.run(draw_steps(world)))
         try:
