@@ -137,12 +137,12 @@ MANY_SITES_MUTANTS = {
 #: The mutants of the two-site simulator, each with the first seed that catches it.
 _CAUGHT = {
     hides_that_a_pack_did_not_wait: 0,
-    serves_snapshots_that_a_missed_pack_broke: 3,
+    serves_snapshots_that_a_missed_pack_broke: 5,
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
     gives_the_other_sites_oids_out_again: 27,
-    collects_garbage_while_fenced: 102,
+    collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
     hides_a_failover_from_transactions: 14,

@@ -112,6 +112,8 @@ class Oracle:
             self._check_state(site_state, engine)
             for db_state in () if site_state.readable else site_state.last.ancestors():
                 _check_earlier(db_state, engine)
+        if engine.site_role.stopped and engine.pack.collect and not engine.pack.is_collected:
+            raise Violation("is fenced, but still collects garbage")
         if engine.pack.garbage_objects and engine.pack != site_state.pack:
             site_state.collected_after = site_state.last
             self.collected |= {oid for oid in site_state.last.state if engine.reader.current_serial(oid) is None}
