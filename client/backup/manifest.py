@@ -19,6 +19,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from itertools import groupby
@@ -42,7 +43,7 @@ from raftstorage.proto.tier import OWNER_PREFIX
 
 from .keys import get_key
 from .segment import BlockCache, Segment, SegmentWriter, TransactionHeader, require_zstd
-from .stores import BackupError, Corrupt, Exists, File, KeyMismatch, Missing, Refused, Store, Unavailable
+from .stores import Archived, BackupError, Corrupt, Exists, File, KeyMismatch, Missing, Refused, Store, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -273,6 +274,21 @@ class Archive:
         self._warned_at = 0.0  # time of the last warning about refused deletions
         self.manifest = Manifest(secrets.token_hex(16))
         self.manifest = self.read_latest_manifest() or self.manifest
+        if self.manifest.number > 1 and not self.exists:
+            self._check_previous_manifest()
+
+    def _check_previous_manifest(self) -> None:
+        """Raise BackupError if the previous manifest belongs to another backup.
+
+        A manifest from another backup normally lists segments that are missing here, but an empty one lists none.
+        """
+        older = (file.name for number, file in self._manifests() if number < self.manifest.number)
+        with suppress(Missing, Archived, CorruptManifest):
+            if (name := next(older, "")) and _read_manifest(name, self.store).backup != self.manifest.backup:
+                raise BackupError(
+                    f"cannot use {self.store.name}: {_manifest_name(self.manifest.number)} and {name} are "
+                    "manifests of two different backups. Move the other backup's files out of this location"
+                )
 
     @property
     def exists(self) -> bool:
@@ -638,11 +654,19 @@ class Archive:
         return parts
 
     def obsolete_files(self, now: float) -> list[File]:
-        """Return the manifests and segments that no reader, copy or concurrent run can still need."""
+        """Return the manifests and segments that no reader, copy or concurrent run can still need.
+
+        Raises BackupError if the latest manifest may be from another backup, and so cannot show what is obsolete.
+        """
         since = now - GRACE_SECONDS
         segments = [file for file in self.store.files(SEGMENTS) if _SEGMENT.fullmatch(file.name)]
         old = [file for file in segments if file.time < since]
         self.reload()  # reload after the listing, to protect what another run has published meanwhile
+        if segments and not any(self.store.stat(part.name) for part in self.manifest.parts):
+            raise BackupError(
+                f"{self.store.name}/{_manifest_name(self.manifest.number)} lists none of the segments in this "
+                "location. Check whether it was copied from another backup"
+            )
         protected = {part.name for part in self.protected_parts(now)} if old else set()
         obsolete = [file for file in old if file.name not in protected]
         unlisted = {part.name for part in self.manifest.parts}.difference(file.name for file in segments)

@@ -146,7 +146,7 @@ def _catch_errors(run: Callable[..., Outcome], *arguments: object) -> Outcome:
 
 
 def _require_archive(backups: BackupSet, member: Member) -> Archive:
-    archive = backups.archive(member.id)
+    archive = backups.checked_archive(member.id)
     if not archive.manifest.number:
         raise BackupError(f"{archive.store.name}: there is no backup")
     return archive

@@ -83,6 +83,7 @@ class BackupSet:
         self.cuts = CutFiles(store)
         self._skip_corrupt = skip_corrupt
         self._archives: dict[str, Archive] = {}
+        self._latest_entries: dict[str, CutEntry] = {}  # by id, from the cuts that `checked_archive` has read
 
     def location(self, database_id: str) -> str:
         """Return the location of a database's backup."""
@@ -94,6 +95,20 @@ class BackupSet:
             store = open_subdirectory(self.store, f"{DATABASES}/{database_id}") if database_id else self.store
             self._archives[database_id] = Archive(store, skip_corrupt=self._skip_corrupt)
         return self._archives[database_id]
+
+    def checked_archive(self, database_id: str) -> Archive:
+        """Like `archive`, but raise BackupError unless it is the backup that the database's latest cut records."""
+        cuts = self.cuts.read_all(skip_corrupt=True)
+        while database_id not in self._latest_entries and (cut := next(cuts, None)):
+            self._latest_entries = {each.id: each for each in cut.databases} | self._latest_entries
+        archive, entry = self.archive(database_id), self._latest_entries.get(database_id)
+        if entry and archive.manifest.number and entry.backup not in ("", archive.manifest.backup):
+            raise BackupError(
+                f"{archive.store.name} is not the backup of the database {entry.name} that the latest {CUT}*.json "
+                "records. If files of another backup were copied here, put the original files back. If this "
+                "backup was started again, complete a `raftstorage backup --all`, or restore its directory alone"
+            )
+        return archive
 
     def list_ids(self) -> list[str]:
         """Return the ids of the named databases that have a directory in the set."""
@@ -129,7 +144,7 @@ class BackupSet:
         Raises ValueError if there is no such database, or if the name is ambiguous.
         """
         if name == DEFAULT_DATABASE:
-            return self.archive("")
+            return self.checked_archive("")
         members = self.members()
         named = [each for each in members if name in (each.id, each.name)]
         named = [each for each in named if not each.is_dropped] or named
@@ -139,7 +154,7 @@ class BackupSet:
         if len(named) > 1:
             ids = ", ".join(each.id for each in named)
             raise ValueError(f"several databases in {self.store.name} were named {name!r}: give an id ({ids})")
-        return self.archive(named[0].id)
+        return self.checked_archive(named[0].id)
 
     def find_database(self, cluster: Cluster) -> Archive | None:
         """Return the backup of an open database, or None. Its name and id may differ from those in the set."""
@@ -177,7 +192,7 @@ class BackupSet:
         for entry in self._available_entries(cut, latest):
             if only and self.location(entry.id) not in only:
                 continue
-            archive = self.archive(entry.id)
+            archive = self.checked_archive(entry.id)
             if not archive.manifest.number:
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
             point = self.stored_point(entry, requested)

@@ -45,12 +45,14 @@ class CutEntry(NamedTuple):
         name: The database's name at the time of the cut.
         last: The database's last tid, or Z64 if it was empty.
         first: The database had no transaction before this tid. Z64 if that is unknown.
+        backup: The id of the database's backup. Empty if an older release wrote the cut.
     """
 
     id: str
     name: str
     last: bytes
     first: bytes
+    backup: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +134,13 @@ class CutFiles:
         if fields["number"] != number:
             raise CorruptManifest(f"{self._store.name}/{name} has the contents of another cut: remove it")
         entries = [
-            CutEntry(each["id"], each["name"], bytes.fromhex(each["last"]), bytes.fromhex(each["first"]))
+            CutEntry(
+                each["id"],
+                each["name"],
+                bytes.fromhex(each["last"]),
+                bytes.fromhex(each["first"]),
+                each.get("backup", ""),
+            )
             for each in fields["databases"]
         ]
         return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number)

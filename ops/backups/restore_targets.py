@@ -36,6 +36,7 @@ def select_one(location: str, name: str, at: str) -> RestorePoint:
         open_archive(location)
         location = BackupSet(store).find(name).store.name
     elif is_backup_set(store):
+        BackupSet(store).checked_archive("")
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
     archive = open_archive(location)
     return RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None))

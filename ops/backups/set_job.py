@@ -279,7 +279,9 @@ class BackupSetJob(ExitStack):
             archive = self._backups.archive(database.directory)
             if first == Z64 and any(part.after == part.whole_from == Z64 for part in archive.manifest.parts):
                 first = archive.next_transaction(Z64, status.last_tid)  # a prune will remove this information
-            entries.append(CutEntry(database.directory, status.name, status.last_tid, first))
+            entries.append(
+                CutEntry(database.directory, status.name, status.last_tid, first, archive.manifest.backup)
+            )
             if self._backups.stored_point(entries[-1]) is None:
                 return None
         last, cut = self._cut, Cut(clock, entries, _find_split(statuses))

@@ -108,7 +108,7 @@ class SiteCatalog:
     def read_timelines(self, database: SiteDatabase) -> tuple[set[str | bytes], bool]:
         """Return a named database's timeline and epoch ids, and whether it has ever had a replication source."""
         if is_backup(self.site):
-            manifest = self._open_backups().archive(database.id).manifest
+            manifest = self._open_backups().checked_archive(database.id).manifest
             return manifest.recorded.epoch_ids | ({manifest.history, manifest.origin} - {""}), False
         with self._connect(database.location) as cluster:
             if cluster.cluster_id != database.id:
