@@ -63,10 +63,16 @@ class EncryptedStore:
     def create(self, name: str, data: bytes) -> None:
         with self._encrypt(name, buffer := io.BytesIO()) as writer:
             writer.write(data)
-        self._inner.create(name, buffer.getvalue())
-        # The marker comes second, because a plain run may win the race for an empty location.
-        if numbered := _NUMBERED_FILE.fullmatch(name):
-            self._create_marker(numbered[1] + _MARKER_SUFFIX)
+        numbered = _NUMBERED_FILE.fullmatch(name)
+        if marker := numbered and numbered[1] + _MARKER_SUFFIX:
+            self._create_marker(marker)  # first, so that a crash leaves no encrypted file without a marker
+        try:
+            self._inner.create(name, buffer.getvalue())
+        except Exists:
+            if marker and self._inner.read(name, 0, HEADER_BYTES).startswith(_PLAIN_JSON_START):
+                self._inner.remove(marker)  # a plain run has won the race for an empty location
+                self._markers.discard(marker)
+            raise
 
     def _create_marker(self, name: str) -> None:
         if name not in self._markers and self._inner.stat(name) is None:

@@ -13,7 +13,8 @@ from raftstorage.client.backup.age import CHUNK_BYTES, ENCRYPTED_CHUNK_BYTES
 from raftstorage.client.backup.encryption import HEADER_BYTES
 from raftstorage.client.backup.keys import InvalidKeyFile, create_key_file, get_key, read_key_file
 from raftstorage.client.backup.locations import open_store, open_subdirectory
-from raftstorage.client.backup.stores import Corrupt
+from raftstorage.client.backup.manifest import encode_checksummed
+from raftstorage.client.backup.stores import Corrupt, DirectoryStore, Exists
 from raftstorage.proto.stores import bucket as bucket_module
 
 SIZES = (0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 17 * CHUNK_BYTES + 5)
@@ -136,6 +137,14 @@ def test_a_blob_can_be_uploaded_again_while_it_is_read(bucket, key_file, monkeyp
     assert store.read("blobs/1", 0, 9) == data[:9]
     upload()
     assert start + b"".join(stream) == store.read("blobs/1", 0, len(data)) == data
+
+
+def test_losing_the_race_for_an_empty_location_leaves_a_plain_backup_unmarked(store):
+    plain, name = DirectoryStore(Path(store.name)), "BACKUP-999999999998.json"
+    plain.create(name, encode_checksummed({"format": 1}))
+    with pytest.raises(Exists):
+        store.create(name, b"")
+    assert plain.names() == [name]
 
 
 def test_a_running_job_keeps_its_key_for_new_databases(store, key_file):
