@@ -16,6 +16,7 @@ import typer
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.backup_key import with_key_file
@@ -44,8 +45,9 @@ ConnectToOtherSite = Callable[[], "Cluster"]
 #: Connects to the site with the given addresses. Raises ClusterError if it is unreachable.
 Connect = Callable[[str], "Cluster"]
 
-#: An effectively unlimited timeout: when `follow` runs alongside a node, it waits for both clusters for as long as
-#: the node runs.
+#: `follow` waits for its source in attempts of this length, so that a supervising node does not consider it hung.
+SOURCE_TIMEOUT_SECONDS = 60.0
+#: An effectively unlimited timeout: `follow` waits for the node that it runs alongside as long as that node runs.
 YEAR_SECONDS = 365 * 86_400.0
 
 
@@ -142,7 +144,7 @@ def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: b
         if is_backup(standing.site) and distrust:
             echo(f"warning: {standing.site} may have more transactions, but is not read: {distrust}", err=True)
         elif is_backup(standing.site):
-            following = _replicate_rest_of_backup(cluster, standing.site, following)
+            following = _replicate_rest_of_backup(cluster, standing.site, following, force=force)
         _promote_secondary(cluster, other, site, following, without_answer=force, gone=gone, connect=connect)
     elif standing.site:
         _fence_old_primary(cluster, other, site, standing, gone=gone)
@@ -194,8 +196,10 @@ def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Conn
     echo(f"this cluster accepts writes again. {site} may also accept writes, and the two sites will then diverge")
 
 
-def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes) -> bytes:
+def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes, *, force: bool) -> bytes:
     """Replicate the remaining transactions from the backup, and return the replication id to use from now on."""
+    from raftstorage.client.backup.keys import InvalidKeyFile
+    from raftstorage.client.backup.stores import KeyMismatch
     from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, Replicator
     from raftstorage.ops.sites.sources import open_backup_source
 
@@ -204,6 +208,12 @@ def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes) -
         following = follower.begin(following)
         follower.catch_up(refresh=True)
     except EXPECTED_ERRORS as error:
+        # A planned switchover gets the remaining transactions from the primary site instead.
+        if force and isinstance(error, KeyMismatch | InvalidKeyFile):
+            raise CommandError(
+                f"the database was not promoted, because its source may have more transactions: {error}. If the "
+                "key is lost, run this command where the backup is not accessible"
+            ) from None
         echo(f"the backup may contain transactions that this cluster is missing: {error}", err=True)
     return following
 
@@ -498,8 +508,13 @@ def _follow_database(
 
     def follow_until_replaced(cluster: Cluster, *, waits: bool) -> None:
         """Replicate until the source is replaced, as when a lost site is rebuilt at the same addresses."""
-        with ClusterConnections(name, wait_timeout, YEAR_SECONDS if waits else wait_timeout) as there:
-            source = open_backup_source(site) if is_backup(site) else there.open_cluster(site, site_tls)
+        with ClusterConnections(name, wait_timeout, SOURCE_TIMEOUT_SECONDS if waits else wait_timeout) as there:
+            try:
+                source = open_backup_source(site) if is_backup(site) else there.open_cluster(site, site_tls)
+            except ClientDisconnected:
+                if waits:
+                    return  # the caller tries again
+                raise
             follower = Replicator(source, cluster, site, beside, reach)
             if not waits:
                 follower.begin()
