@@ -49,11 +49,14 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         return []
     notices, jobs = [], {job.name for job in source.upkeep.state.jobs if job.state != IDLE_STATE}
     databases = summarize_databases(statuses)
-    unsaved = [
-        each.status
-        for each in databases
-        if each.backup_age is None and (each.status.followed.untold or not each.status.followed.site)
-    ]
+    writable = [each for each in databases if each.status.followed.untold or not each.status.followed.site]
+    in_use = [each.status.name for each in writable if any(each.status.last_tid)]
+    if source.upkeep.state.jobs and not jobs and in_use:
+        return [
+            "the upkeep jobs are idle because the default database is read-only, so they do not cover "
+            f"{_format_names(in_use)}. Promote the default database, or run the jobs separately"
+        ]
+    unsaved = [each.status for each in writable if each.backup_age is None]
     names = [each.name for each in unsaved if any(each.last_tid)]
     has_no_backup = 0 < len(unsaved) == len(databases)
     if BACKUP not in jobs and (has_no_backup or names):

@@ -93,6 +93,11 @@ def restart_delay(exits: int) -> float:
     return min(MAX_RESTART_SECONDS, 1 << min(exits - 1, 8))
 
 
+def _is_succeeding(job: UpkeepJob, now: float) -> bool:
+    """Return whether a continuous job's latest pass was recent and successful."""
+    return not job.failures and now - job.last_success <= JOBS[job.name].grace_seconds
+
+
 class Schedule:
     """The schedule during one leader's term. It has that leader's `settings`, and continues from `state`."""
 
@@ -207,6 +212,9 @@ class Schedule:
         # A pack waits for a backup only in the databases to which the backup has subscribed.
         if kind.follows_backup and BACKUP in self._jobs and not self._jobs[BACKUP].has_passed:
             return "waits for the first backup"
+        # A prune does not contact the cluster. Only a successful run shows that the backup is still this site's.
+        if job.name == PRUNE and not _is_succeeding(self._jobs[BACKUP], seen.now):
+            return "waits for a successful backup"
         heavy = [name for name in (*seen.running, *wanted) if not JOBS[name].is_continuous]
         return f"waits for {heavy[0]}" if heavy and not kind.is_continuous else ""
 

@@ -165,6 +165,16 @@ def test_a_node_that_is_down_blocks_deletions_only_if_its_settings_are_unknown()
     assert cluster.run_day() >= {"pack", "prune", "offload"}
 
 
+def test_a_backup_that_the_cluster_cannot_continue_is_not_pruned():
+    """It may belong to another site, with another retention policy."""
+    cluster = MockCluster()
+    cluster.run_day()
+    cluster.errors["backup"] = "the timelines have diverged"
+    assert "prune" not in cluster.run_day()
+    cluster.errors.clear()
+    assert "prune" in cluster.run_day()
+
+
 def test_a_leader_without_the_key_starts_no_plain_backup():
     cluster = MockCluster()
     cluster.members[3] = SETTINGS | {"backup-key-file": "key 1234"}

@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 import sys
 import time
 from contextlib import ExitStack
@@ -18,7 +19,7 @@ from raftstorage.node.service.cluster_monitor import REQUEST
 from raftstorage.node.upkeep import facts, members, runner, supervisor
 from raftstorage.node.upkeep.schedule import JOBS, Schedule
 from raftstorage.ops.cli import app
-from raftstorage.ops.commands import pack
+from raftstorage.ops.commands import pack, sites
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
@@ -185,9 +186,23 @@ def test_only_an_operator_can_make_the_jobs_yield_or_idle(site, tmp_path):
 def test_the_replicator_is_restarted_and_other_jobs_wait_for_it(site):
     site.start(follow="127.0.0.1:1", backup="/backup")
     site.wait_for(lambda: "idle" in site.jobs("state").get("backup", ""))
+    write(site.hosting.database("shop"), value=1)
+    assert "do not cover the database shop" in list_notices(site.statuses())[0]
     (first,) = site.processes.values()
     first.kill("a test killed it")
     site.wait_for(lambda: site.processes.get("follow", first) is not first)
+
+
+def test_a_replicator_that_waits_for_its_source_reports_progress(site, monkeypatch):
+    site.start()
+    monkeypatch.setattr(sites, "SOURCE_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(sites, "report_progress", partial(sys.exit, 42))
+    with socket.socket() as source:  # it refuses connections
+        source.bind(("127.0.0.1", 0))
+        command = upkeep(follow=f"127.0.0.1:{source.getsockname()[1]}").build_command(
+            "follow", site.nodes.addresses
+        )
+        assert CliRunner().invoke(app, command).exit_code == 42
 
 
 def test_an_overdue_job_degrades_the_cluster(site):
