@@ -16,10 +16,11 @@ x-node: &node
   environment:
     # The default database of the commands that you run in a container.
     RAFTSTORAGE_URI: raftstorage://node-1:7441,node-2:7441,node-3:7441
-    # The leader backs up continuously to a shared volume. Every day, it removes history older than a week.
+    # The leader backs up continuously to a shared volume.
     RAFTSTORAGE_NODE_BACKUP: /backup
     RAFTSTORAGE_NODE_BACKUP_KEEP: 7d,4w,12m
-    RAFTSTORAGE_NODE_PACK_DAYS: "7"
+    # Uncomment this option to remove history older than a week, every day.
+    # RAFTSTORAGE_NODE_PACK_DAYS: "7"
   healthcheck:
     # A node is healthy once it has caught up with the cluster.
     test:

@@ -60,3 +60,7 @@ def test_the_nodes_form_a_cluster_and_become_healthy(disk_directory: Path, wait_
         for name in SERVICES:
             wait_for(lambda name=name: is_healthy(name), f"{name} to be healthy", interval=0.5)
         wait_for(backup.exists, "the backup to start")
+
+
+def test_an_upgrade_of_the_file_removes_no_history() -> None:
+    assert not any("RAFTSTORAGE_NODE_PACK_DAYS" in each["environment"] for each in SERVICES.values())
