@@ -52,10 +52,13 @@ nav:
       - Using ZODB and Zope: guide/zodb.md
       - Using Plone: guide/plone.md
       - Testing your application: guide/testing.md
+      - Moving a ZEO site to a cluster: guide/from-zeo.md
       - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
   - Operations guide:
       - Deploying with systemd: operations/systemd.md
       - Deploying on Kubernetes: operations/kubernetes.md
+      - Operating on Kubernetes: operations/kubernetes-operations.md
+      - TLS on Kubernetes: operations/kubernetes-tls.md
       - TLS and access control: operations/security.md
       - Hosting many databases: operations/hosting.md
       - Monitoring: operations/monitoring.md
@@ -90,6 +93,9 @@ nav:
       - Metrics: reference/metrics.md
       - Helm values: reference/helm-values.md
       - Environment: reference/environment.md
+      - Transaction details: reference/transactions.md
+      - Backup and restore details: reference/backups.md
+      - Secondary site details: reference/sites.md
       - Formats: reference/formats.md
       - Wire protocol: reference/wire-protocol.md
       - Versions: reference/versions.md

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from docs.generate import COMMAND, PAGES, REFERENCE_DIRECTORY, find_stale_pages, python_api
 from docs.generate.markdown import format_docstring
 
@@ -57,11 +59,29 @@ def test_metrics_page_names_every_metric_of_the_alerts_and_dashboard() -> None:
     assert used - {name + suffix for name in documented for suffix in ("", "_bucket", "_count", "_sum")} == set()
 
 
-def test_site_builds_without_warnings_or_external_assets(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(directory)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-    assert "CommitOutcomeUnknown" in (tmp_path / "search" / "search_index.json").read_text("utf-8")
-    assert not re.findall(
-        r'<(?:link|script|img)[^>]+"(?:https?:)?//', (tmp_path / "index.html").read_text("utf-8")
-    )
+    return directory
+
+
+def test_site_numbers_steps_as_the_sources_do(site: Path) -> None:
+    """The site ends a list at a block that is indented by fewer than four spaces, and then restarts at 1."""
+    written, built = {}, {}
+    for source in (ROOT / "docs").rglob("*.md"):
+        page = source.relative_to(ROOT / "docs").with_suffix("")
+        html = (site / (page.parent if page.name == "index" else page) / "index.html").read_text("utf-8")
+        prose = re.sub(r"```.*?```", "", source.read_text("utf-8"), flags=re.DOTALL)
+        lists = re.findall(r"<ol>.*?</ol>", re.sub(r"<ul>.*?</ul>", "", html, flags=re.DOTALL), re.DOTALL)
+        written[page] = [int(number) for number in re.findall(r"^(\d+)\. ", prose, re.MULTILINE)]
+        built[page] = [index + 1 for steps in lists for index in range(steps.count("<li>"))]
+    assert any(written.values())
+    assert built == written
+
+
+def test_site_builds_without_warnings_or_external_assets(site: Path) -> None:
+    assert "CommitOutcomeUnknown" in (site / "search" / "search_index.json").read_text("utf-8")
+    assert not re.findall(r'<(?:link|script|img)[^>]+"(?:https?:)?//', (site / "index.html").read_text("utf-8"))

@@ -12,28 +12,30 @@ from tests.kubernetes.images import ROOT
 
 #: The values of the manual's placeholders. The image is imported under the name that Docker Hub would give it.
 PLACEHOLDERS = {"REGISTRY": "docker.io/library", "BUCKET": "backups"}
+#: A glob pattern for the pages on the chart, which are searched as one page.
+CHART_PAGES = "kubernetes*.md"
 _BLOCK = re.compile(r"^ *```\w+\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 
 
-def block(containing: str, page: str = "kubernetes.md", **placeholders: str) -> str:
+def block(containing: str, page: str = CHART_PAGES, **placeholders: str) -> str:
     """Return the only code block of the page that contains the given text."""
     blocks = map(textwrap.dedent, _BLOCK.findall(_read(page)))
     return _fill(_only([each for each in blocks if containing in each], containing), placeholders)
 
 
-def manifest(containing: str, page: str = "kubernetes.md", **placeholders: str) -> Object:
+def manifest(containing: str, page: str = CHART_PAGES, **placeholders: str) -> Object:
     """Return the parsed YAML of the only code block that contains the given text."""
     return dict(yaml.safe_load(block(containing, page, **placeholders)))
 
 
-def span(containing: str, page: str = "kubernetes.md", **placeholders: str) -> str:
+def span(containing: str, page: str = CHART_PAGES, **placeholders: str) -> str:
     """Return the only inline code of the page that contains the given text."""
     spans = re.findall(r"`([^`]+)`", _BLOCK.sub("", _read(page)))
     return _fill(_only([each for each in spans if containing in each], containing), placeholders)
 
 
 def _read(page: str) -> str:
-    return (ROOT / "docs" / "operations" / page).read_text()
+    return "\n".join(path.read_text() for path in sorted((ROOT / "docs" / "operations").glob(page)))
 
 
 def _only(found: list[str], containing: str) -> str:

@@ -23,7 +23,7 @@ from werkzeug.test import Client
 
 from tests.support.commands import COMMAND, ForkedCluster, ForkedProcess
 
-MANUAL = Path(__file__).parents[3] / "docs" / "operations" / "hosting.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "guide" / "from-zeo.md"
 
 
 def run(*args: str, status: int = 0, reply: str | None = None) -> str:
@@ -161,23 +161,28 @@ def test_browse_switches_between_databases(nodes: str, monkeypatch: pytest.Monke
     assert run("browse", f"{nodes}/shop") == "visited\n"
 
 
-def test_the_manual_moves_a_site_with_a_mounted_catalog(
+def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
     nodes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for name, options in (("site", {"blob_dir": "site-blobs"}), ("catalog", {})):
+    storages = {"site": {"blob_dir": "site-blobs"}, "catalog": {}}
+    for name, options in storages.items():
         with closing(ZODB.DB(f"{name}.fs", **options)) as db, db.transaction() as connection:
             connection.root()["note"] = name
-    text = MANUAL.read_text().replace("node-1:7441", nodes).replace("$INSTANCE", str(tmp_path))
-    text = text[text.index("## Move the storages") : text.index("## Give each tenant")]
-    for command in re.findall(r"^ *raftstorage (.*)", text, re.MULTILINE):
+    text = re.sub(r"node-1:7441[\w:,-]*", nodes, MANUAL.read_text()).replace("$INSTANCE", str(tmp_path))
+    there, back = (re.findall(r"^ *raftstorage (.*)", part, re.MULTILINE) for part in text.split("## Go back"))
+    for command in there:
         run(*shlex.split(command))
-    notes = []
-    for section in re.findall(r"<raftstorage>.*?</raftstorage>", text[text.index("%import") :], re.DOTALL):
+    for section in re.findall(r"<raftstorage>.*?</raftstorage>", text, re.DOTALL):
         storage = ZODB.config.storageFromString(f"%import raftstorage.client\n{section}")
         with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
-            notes.append(connection.root()["note"])
-    assert notes == ["site", "catalog"]
+            connection.root()["note"] += ", edited"
+    run("pack", f"{nodes}/site", "--days", "0")
+    for command in back:
+        run(*shlex.split(command))
+    for name, options in storages.items():
+        with closing(ZODB.DB(f"{name}.fs", **options)) as db, db.transaction() as connection:
+            assert connection.root()["note"] == f"{name}, edited"
 
 
 def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait_for: Callable[..., Any]) -> None:
