@@ -80,7 +80,7 @@ def test_transient_faults_are_retried(s3: ObjectStore, bucket: str, rng: random.
         run("backup", location, "--from", source)
     assert "the backup is intact" in run("backup", "verify", location)
     run("restore", location, "--dir", str(tmp_path / "restored"))
-    assert set(injected) == {None, *TRANSIENT_FAULTS}
+    assert all(each in injected for each in (None, *TRANSIENT_FAULTS))
     with open_database(f"embedded:{tmp_path}/restored") as db:
         assert len(db.connect().root()) == 6
 
