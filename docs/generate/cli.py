@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any
 
+import typer.core
 import typer.main
 from raftstorage.ops.cli import app
 
@@ -15,6 +16,10 @@ from .markdown import code, escape, table
 INTRODUCTION = """\
 `raftstorage COMMAND --help` prints the same information. See also the
 [environment variables and exit codes](environment.md)."""
+PLACEHOLDERS = {"int": "N", "float": "NUMBER", "str": "TEXT", "list[str]": "TEXT", "path": "PATH", "file": "FILE"}
+UNITS_BY_COUNT_PER_DAY = {1: "d", 24: "h", 1440: "m", 86400: "s"}
+#: Typer needs a context to describe or parse an option, but the context's command does not matter.
+_CONTEXT = typer.Context(typer.core.TyperCommand("raftstorage"))
 
 
 def render() -> list[str]:
@@ -61,8 +66,22 @@ def _help_text(command: Any) -> str:
 def _format_name(parameter: Any) -> str:
     if parameter.param_type_name == "argument":
         return code((parameter.metavar or parameter.name).upper())
-    value = "" if parameter.is_flag else " VALUE"
+    value = "" if parameter.is_flag else f" {_format_placeholder(parameter)}"
     return ", ".join(code(name + value) for name in (*parameter.opts, *parameter.secondary_opts))
+
+
+def _format_placeholder(option: Any) -> str:
+    """Return the placeholder for the option's value, such as DURATION."""
+    usage: str = option.get_help_record(_CONTEXT)[0]
+    placeholder = usage.rpartition("--")[2].partition(" ")[2].strip("<>").removesuffix(" range")
+    return PLACEHOLDERS.get(placeholder, placeholder).replace("|", "/")
+
+
+def _find_unit(option: Any) -> str:
+    """Return the unit of a duration option's plain numbers, or "" for any other option."""
+    if option.metavar != "DURATION":
+        return ""
+    return UNITS_BY_COUNT_PER_DAY[option.process_value(_CONTEXT, "1d")]
 
 
 def _format_default(parameter: Any) -> str:
@@ -72,5 +91,5 @@ def _format_default(parameter: Any) -> str:
     if isinstance(value, bool):
         return "on" if value else ""
     if isinstance(value, int | float):
-        return code(str(value).removesuffix(".0"))
+        return code(str(value).removesuffix(".0") + _find_unit(parameter))
     return code(str(value)) if isinstance(value, str) or hasattr(value, "__fspath__") else ""
