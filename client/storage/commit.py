@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import math
 import threading
 import time
@@ -13,16 +14,20 @@ from weakref import WeakValueDictionary
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.routing.retry import error_after_send
 
+from ..cluster import admin
 from ..cluster.joint import resolve_joint_outcome
 from ..cluster.replicas import ROLLED_BACK_MESSAGE
 from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
+from .gaps import PACKED_STATUSES, find_unrecorded_gap, warn_before_gap
 from .guards import check_commit_snapshot
 from .multidb import check_distinct_clusters
 from .reservations import begin_commit, record_lost_attempt
 from .restore import restore_all
 from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction, VoteTurnedBack
 from .vote_wait import wait_for_turn
+
+log = logging.getLogger(__name__)
 
 #: A thread that has waited this long for the commit lock first checks that there is a leader. This is also the
 #: minimum timeout of that check.
@@ -90,6 +95,7 @@ class Committer:
         self.thread_state = threading.local()
         self._is_checked = False  # whether `check_distinct_clusters` has found the storage's database
         self._aborts_failed_vote = False
+        self._is_in_gap = False  # whether the latest `begin` restored a transaction with the packed status
         _committers[id(self)] = self
 
     def register_database(self, wrapper: object) -> None:
@@ -131,6 +137,9 @@ class Committer:
                 waited = time.monotonic() - started
             if waited > LEADER_CHECK_SECONDS:  # the threads ahead may have been waiting for a missing leader
                 self._require_leader(waited)
+            if tid or self._is_in_gap:
+                with zodb_errors():
+                    self._track_gap(is_packed=status in PACKED_STATUSES)
             active = ActiveTransaction(self._storage, transaction, tid, status, epoch)
             active.message.snapshot = snapshot
             ticket = begin_commit()
@@ -144,6 +153,29 @@ class Committer:
             if any(taken):
                 self._commit_lock.release()
             raise
+
+    def _track_gap(self, *, is_packed: bool) -> None:
+        """Announce a gap before a run of packed transactions, and record the gap after the run."""
+        if is_packed == self._is_in_gap:
+            return
+        cluster = self._storage.cluster
+        if is_packed:
+            warn_before_gap(cluster)
+        elif gap_end := find_unrecorded_gap(cluster):
+            admin.record_gap(cluster, gap_end)
+        self._is_in_gap = is_packed
+
+    def close(self) -> None:
+        """Record the gap of a copy that has ended with a packed transaction."""
+        try:
+            self._track_gap(is_packed=False)
+        except ClusterError as error:
+            self._is_in_gap = False
+            log.warning(
+                "cannot record that the copied history is incomplete: %s. Run `raftstorage pack --no-collect` "
+                "before you read earlier times",
+                error,
+            )
 
     def _require_leader(self, waited: float) -> None:
         """Raise ClientDisconnected if there is no leader. Threads later in the queue then fail immediately."""

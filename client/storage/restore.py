@@ -22,14 +22,14 @@ from raftstorage.client.routing.retry import (
     leader_timeout_error,
     retry_after_seconds,
 )
-from raftstorage.proto import HISTORY_LEVEL, PARTS_LEVEL
+from raftstorage.proto import PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64
 
 from ..cluster import Call, Cluster, admin
 from ..cluster.loop import Waiter
 from .blob_staging import BlobCopier
 from .errors import record_too_large, transaction_too_large
+from .gaps import PACKED_STATUSES, find_unrecorded_gap, warn_before_gap
 from .tpc import MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS, build_header
 
 WINDOW_TRANSACTIONS = 64
@@ -60,8 +60,7 @@ def restore_all(
     For `following`, see the Transaction message in storage.proto. If an error occurs, all transactions before the
     failing one have been restored.
 
-    The packed status means that the source lacks earlier revisions. The database is therefore packed to the end of
-    each run of such transactions. A secondary site learns about gaps from its replicator instead.
+    Gaps are recorded as `gaps.py` describes. A secondary site learns about gaps from its replicator instead.
 
     Raises:
         RequestRefused: The cluster refused a transaction. The message includes its tid.
@@ -76,7 +75,7 @@ def restore_all(
     blobs = BlobCopier(cluster, other)
     done = volume = 0
     last = b""
-    gap_end = b"" if following else _find_unrecorded_gap(cluster)
+    gap_end = b"" if following else find_unrecorded_gap(cluster)
 
     def finish_oldest() -> None:
         nonlocal done, volume, last
@@ -96,7 +95,11 @@ def restore_all(
         except Exception as error:
             source_error = error
             break
-        if transaction.status in ("p", b"p") and not following:
+        if transaction.status in PACKED_STATUSES and not following:
+            if not gap_end:
+                while window:
+                    finish_oldest()
+                warn_before_gap(cluster)
             gap_end = max(gap_end, restore.tid)
         elif b"" < gap_end < restore.tid:
             # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
@@ -116,14 +119,6 @@ def restore_all(
         raise source_error
     if gap_end:
         admin.record_gap(cluster, gap_end)
-
-
-def _find_unrecorded_gap(cluster: Cluster) -> bytes:
-    """Return the last tid if an interrupted restore stopped at a packed transaction, or else b""."""
-    if cluster.limits.level < HISTORY_LEVEL or (last := cluster.read_point()) == Z64:
-        return b""
-    heads = cluster.read(Call("transaction_log", pb.TransactionLog(count=1, at_least=last)), last).heads
-    return next((each.tid for each in heads.transactions if each.status == b"p" and each.tid > heads.packed), b"")
 
 
 class _Sender:

@@ -322,6 +322,7 @@ class ClientStorage(ConflictResolvingStorage):
                 return
         if self.cluster.defer_until_committed(self.close):
             return
+        self._committer.close()
         self._loader.close()
         self._opened.close()
         self.cluster.metrics.watch_cache(None)
@@ -587,7 +588,8 @@ class ClientStorage(ConflictResolvingStorage):
         Args:
             transaction: The transaction's metadata. Pass the same object to the other commit methods.
             tid: The tid to commit with when restoring a transaction. By default, the cluster assigns the tid.
-            status: The transaction's status character.
+            status: The transaction's status character. Restored transactions with "p" (packed) have incomplete
+                history, so the next other commit, or `close`, packs the database up to the last of them.
 
         Raises:
             ReadOnlyError: The storage is read-only.

@@ -11,6 +11,8 @@ from raftstorage.client.cluster import admin
 from raftstorage.client.storage.transaction_reader import CommittedTransaction
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
+from ZODB.BaseStorage import copy
+from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError
 from ZODB.utils import p64
 
@@ -50,3 +52,34 @@ def test_history_starts_at_the_last_packed_transaction(tmp_path, statuses, inter
                     storage.loadAt(Z64, p64(number))
             else:
                 assert storage.loadAt(Z64, p64(number))[0] == b"%d" % number
+
+
+@pytest.mark.parametrize("statuses", [" pp ", " pp"])
+def test_a_copy_through_two_phase_commits_records_its_gap(tmp_path, statuses):
+    """Storage wrappers and ZEO servers copy in this way."""
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        copy(source(statuses), storage)
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        with pytest.raises(ReadConflictError):
+            storage.loadAt(Z64, p64(2))
+        assert storage.lastPack() == p64(3)
+
+
+def test_an_aborted_packed_transaction_leaves_no_gap(tmp_path):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        copy(source("  "), storage)
+        storage.tpc_begin(transaction := TransactionMetaData(), p64(3), "p")
+        storage.tpc_abort(transaction)
+        copy(source("   ", first=3), storage)
+        assert storage.lastPack() == Z64
+
+
+@pytest.mark.parametrize("copy_all", [copy, lambda other, storage: storage.copyTransactionsFrom(other)])
+def test_a_copy_warns_before_a_gap_removes_history(tmp_path, caplog, copy_all):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        copy_all(source("pp  "), storage)
+        assert "lacks some history" not in caplog.text
+        with pytest.raises(OSError, match="interrupted"):
+            copy_all(source("pp  pp", first=5, failing_at=6), storage)
+        assert caplog.text.count("lacks some history") == 1
+        assert storage.loadAt(Z64, p64(3))[0] == b"3"
