@@ -85,11 +85,7 @@ def pack(
     is_marked = gc_marker.is_or_was_marked(cluster)
     if is_marked:
         # Set the mark again in case it was undone, because this pack removes the old revisions that have it.
-        try:
-            gc_marker.mark(cluster)
-        except RequestRefused as refused:
-            if refused.reason != pb.NO_SUCH_OBJECT:  # a database without a root has the mark in its state
-                raise
+        gc_marker.renew_mark(cluster)
     request = pb.Pack(pack_id=os.urandom(16), tid=tid, collect=collect, clock=timestamp_tid(now))
     if collect is None:
         request.collect = request.unless_marked = not is_marked  # the leader honours a mark that is set later

@@ -88,6 +88,15 @@ def mark(cluster: Cluster) -> bool:
     return store_mark(cluster) or is_in_root
 
 
+def renew_mark(cluster: Cluster) -> None:
+    """Like `mark`, for a database that has had the mark, and that may have no root."""
+    try:
+        mark(cluster)
+    except RequestRefused as refused:
+        if refused.reason != pb.NO_SUCH_OBJECT:  # a database without a root has the mark in its state
+            raise
+
+
 def _mark_root(cluster: Cluster) -> bool:
     """Add the mark to the root in a separate transaction. Returns False if the record cannot hold the mark."""
     for left in reversed(range(MAX_ATTEMPTS)):

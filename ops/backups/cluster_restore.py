@@ -15,7 +15,7 @@ from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import find_in_both, read_position
 from raftstorage.ops.backups.backup_set import RestorePoint
-from raftstorage.ops.backups.restore import restore_transactions
+from raftstorage.ops.backups.restore import find_last_restored, restore_transactions
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.epochs import Ancestry, compare
@@ -26,14 +26,14 @@ Tracker = Callable[[RestorePoint], AbstractContextManager[Callable[[int, int], o
 
 
 def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> bytes:
-    """Restore one database into `target`, and return its latest tid.
+    """Restore one database into `target`, and return the last restored tid.
 
     Raises BackupError unless `target` is empty, or holds the beginning of the same restore.
     """
     last = _find_position(source, target)
     with track(source) as on_progress:
         restore_transactions(source.archive, source.point, target, on_progress, last)
-    return target.read_point()
+    return find_last_restored(source.archive, source.point, target)
 
 
 def restore_databases(
@@ -72,9 +72,9 @@ def restore_databases(
 
 
 def _find_position(source: RestorePoint, target: Cluster) -> bytes:
-    """Return the target's latest tid, after checking that the restore can continue from it."""
+    """Return the last restored tid, after checking that the restore can continue from it."""
+    last = find_last_restored(source.archive, source.point, target)
     position = read_position(target)
-    last = position.last_tid
     if not target.site.accepts_writes:
         raise BackupError(f"cannot restore into {target.location}: it is a secondary or fenced site")
     # The target's latest packs do not count, because `_has_earlier_records` finds what they have removed.

@@ -22,6 +22,7 @@ from raftstorage.client.cluster.embedded import EmbeddedCluster
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
 from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.gaps import read_latest_headers
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.zodb import TransactionRecord
 from raftstorage.ops.backups.gc_mark import has_backup_mark
@@ -44,7 +45,7 @@ _IGNORED_ENTRIES = {"lost+found", ".snapshot", ".snapshots", ".zfs", ".DS_Store"
 def restore_into(
     archive: Archive, point: bytes, directory: Path, on_progress: Callable[[int, int], object] | None = None
 ) -> bytes:
-    """Restore the database as of `point` into `directory`, and return its latest tid.
+    """Restore the database as of `point` into `directory`, and return the last restored tid.
 
     An existing directory, mount point or symbolic link is filled, and keeps its owner and mode. After an error the
     directory is as it was before.
@@ -62,7 +63,7 @@ def restore_into(
             with zodb_errors():
                 target.open(timeout=target.wait_timeout)
             restore_transactions(archive, point, target, on_progress)
-            return target.invalidations.latest
+            return find_last_restored(archive, point, target)
         finally:
             target.close()
 
@@ -78,17 +79,21 @@ def restore_transactions(
     source = _Source(archive, archive.manifest.restore_chain(point), point, after)
     progress = on_progress and (lambda count, done: on_progress(count, done + source.blob_bytes))
     with zodb_errors():
-        needs_root_mark = has_backup_mark(archive) and not gc_marker.store_mark(target)
+        if has_mark := has_backup_mark(archive):
+            gc_marker.store_mark(target)
         restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
-        if needs_root_mark and target.read_point() != Z64:  # older nodes hold the mark only in the root
-            gc_marker.mark(target)
         skip_issued_oids(archive, target)
-        if gc_marker.has_mark(target) and not gc_marker.is_marked(target):
-            # Marking the root takes a transaction, after which the database would differ from its backup.
-            log.warning(
-                "warning: clients before 0.3.0 cannot see the restored database's keep-garbage mark. Run "
-                "`raftstorage keep-garbage` on it before they pack it, or they may delete referenced objects"
-            )
+        if has_mark or gc_marker.has_mark(target):
+            gc_marker.renew_mark(target)  # older clients and nodes see the mark only in the root
+
+
+def find_last_restored(archive: Archive, point: bytes, target: Cluster) -> bytes:
+    """Return the target's latest tid, not counting a transaction that marked the root after this very restore."""
+    match list(read_latest_headers(target, 2).transactions):
+        case [last, previous] if last.description == gc_marker.DESCRIPTION:
+            if previous.tid == archive.last_transaction(point):
+                return previous.tid
+    return target.read_point()
 
 
 def skip_issued_oids(archive: Archive, target: Cluster) -> None:
@@ -318,14 +323,15 @@ def run_test_restore(
         transactions, bytes_ = count, done
         on_progress(count, done)
 
-    expected = archive.manifest.last
+    point = archive.manifest.last
+    expected = archive.last_transaction(point)  # a pack may have removed the transaction at `point`
     with tempfile.TemporaryDirectory(prefix="raftstorage-trial-") as directory:
         begun = time.monotonic()
         node = Path(directory) / "node"
-        restore_into(archive, expected, node, record_progress)
+        restore_into(archive, point, node, record_progress)
         seconds = time.monotonic() - begun
         with closing(ClientStorage(f"embedded:{node}", cache_size=0)) as storage:
-            last, objects = storage.lastTransaction(), len(storage)
+            last, objects = find_last_restored(archive, point, storage.cluster), len(storage)
     if last != expected:
         raise BackupError(
             f"{archive.store.name} ends with transaction {expected.hex()}, but the restored database ends "

@@ -194,6 +194,11 @@ def copy(
             target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, bars, current_only)
+    if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue
+        outcome.notes.append(
+            f"clients before 0.3.0 cannot see the keep-garbage mark of {target.name}, and their packs may delete "
+            "objects that other databases refer to. Run `raftstorage keep-garbage` on it after the last copy"
+        )
     if isinstance(source, BackupEndpoint):
         skip_issued_oids(source.archive, target.storage.cluster)
         if is_backup_set(source.archive.store):

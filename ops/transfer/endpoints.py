@@ -269,6 +269,11 @@ class Target(Endpoint):
         with zodb_errors():
             return isinstance(self.storage, ClientStorage) and gc_marker.store_mark(self.storage.cluster)
 
+    def lacks_root_mark(self) -> bool:
+        """Return whether the storage has the keep-garbage mark, but not where older clients look for it."""
+        with zodb_errors():
+            return self.keeps_garbage() and not gc_marker.is_marked(self.storage.cluster)
+
     def store_transactions(
         self, transactions: Iterable[Any], source: Endpoint, progress: Callable[[], object]
     ) -> None:

@@ -11,13 +11,16 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
+from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
+from raftstorage.ops.backups.restore import run_test_restore
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.tids import Z64, next_tid
+from ZODB.Connection import TransactionMetaData
 
 from tests.unit.ops.transfer.files import run_export, run_import
 
@@ -46,11 +49,11 @@ def change(db):
 
 
 def restore(archive, point, target):
-    restore_database(RestorePoint(name="1", archive=archive, point=point), target.cluster, lambda _: nullcontext())
+    return restore_database(RestorePoint("1", archive, point), target.cluster, lambda _: nullcontext())
 
 
 @pytest.mark.parametrize("how", ["not at all", "state", "older client", "older job", "undone"])
-def test_a_restore_takes_the_latest_mark(db, archive, target, how, caplog):
+def test_a_restore_takes_the_latest_mark(db, archive, target, how):
     cluster, before = db.storage.cluster, change(db)
     back_up(archive, cluster)
     if how == "state":
@@ -62,10 +65,32 @@ def test_a_restore_takes_the_latest_mark(db, archive, target, how, caplog):
     back_up(archive, cluster)
     if how == "older job":
         archive.publish(lambda old: replace(old, keeps_garbage=None))
-    restore(archive, before, target)
+    for _ in range(2):  # a repeated restore accepts the transaction that has marked the root
+        assert restore(archive, before, target) == before
     assert gc_marker.has_mark(target.cluster) == (how != "not at all")
-    assert ("raftstorage keep-garbage" in caplog.text) == (how != "not at all")
-    assert target.lastTransaction() == before
+    assert gc_marker.is_marked(target.cluster) == (how != "not at all")  # all that older clients see
+    assert len(list(target.iterator(next_tid(before)))) == (how != "not at all")
+
+
+def test_a_restore_does_not_continue_after_it_has_marked_the_root(db, archive, target):
+    earlier, later = change(db), change(db)
+    gc_marker.store_mark(db.storage.cluster)
+    back_up(archive, db.storage.cluster)
+    assert run_test_restore(archive).last == later
+    restore(archive, earlier, target)
+    with pytest.raises(BackupError, match="other data"):
+        restore(archive, later, target)
+
+
+def test_a_test_restore_passes_if_a_pack_has_removed_the_last_transaction(db, archive):
+    storage, transaction, kept = db.storage, TransactionMetaData(), change(db)
+    storage.tpc_begin(transaction)
+    storage.store(storage.new_oid(), Z64, storage.load(Z64)[0], "", transaction)
+    storage.tpc_vote(transaction)
+    storage.tpc_finish(transaction)
+    db.pack()
+    back_up(archive, storage.cluster)
+    assert run_test_restore(archive).last == kept
 
 
 @pytest.mark.parametrize("through_backup", [False, True])
@@ -82,7 +107,8 @@ def test_a_secondary_site_copies_the_mark(db, archive, target, through_backup):
 def test_an_import_copies_the_mark_and_an_export_reports_it(db, archive, tmp_path):
     gc_marker.store_mark(db.storage.cluster)
     back_up(archive, db.storage.cluster)
-    run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
+    (note,) = run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported").notes
+    assert "raftstorage keep-garbage" in note
     assert "pack-gc false" in run_export(tmp_path / "Data.fs", address, current_only=True).notes[0]
 
 
