@@ -20,6 +20,7 @@ from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.linked_files import LinkedFiles
+from raftstorage.node.engine.older_entries import parse_older_command
 from raftstorage.node.engine.pack import Packs
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.scan import Scanner
@@ -31,6 +32,7 @@ from raftstorage.node.engine.tier import Tier
 from raftstorage.node.engine.types import ApplyResult, Pack
 from raftstorage.node.engine.verify import DatabaseScan, StateDigest
 from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import DEFAULT_FOLDER
 
@@ -158,6 +160,8 @@ class Engine:
             changes, expired_id = self.begin_entry(is_ordinary_commit=True)
             outcome = self.commits.apply_commit(entry.index, command.commit, None, changes, is_new)
         else:
+            if (command is None or command.HasField("stand")) and not self.state.supports_level(EPOCHS_LEVEL):
+                command = parse_older_command(entry.data)
             changes, expired_id = self.begin_entry(is_ordinary_commit=False)
             outcome = self._dispatch(entry, command, changes, is_new)
         self.end_entry(changes, expired_id)

@@ -15,7 +15,6 @@ from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
-    EPOCHS_LEVEL,
     LINEAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
     OID_SKIP_LEVEL,
@@ -113,7 +112,7 @@ class Sites:
         role.CopyFrom(self._state.site_role)
         outcome = ApplyResult(index, pack=self._state.pack)
         kind = request.WhichOneof("news")
-        if kind is None or (kind == "source" and not self._state.supports_level(EPOCHS_LEVEL)):
+        if kind is None:
             return ApplyResult(index, rejection="unknown site request type: this version does not support it")
         is_stale = request.following not in (b"", role.following) and (role.following or role.stopped)
         if is_stale and self._state.supports_level(LINEAGE_LEVEL):
@@ -129,7 +128,7 @@ class Sites:
             return outcome
         if kind in ("follow", "open", "stop"):
             rejection = getattr(self, f"_{kind}")(getattr(request, kind), role)
-            has_position = request.follow.HasField("position") and self._state.supports_level(EPOCHS_LEVEL)
+            has_position = request.follow.HasField("position")  # removed by `parse_older_command` below its level
             if has_position:
                 rejection = rejection or self._epochs.source_rejection(request.follow.position)
             if rejection:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.fragments import FragmentSequence
+from raftstorage.node.engine.older_entries import parse_older_transaction
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
 
@@ -35,7 +36,9 @@ def parse_transaction(body: bytes) -> pb.Transaction:
     try:
         return pb.Transaction.FromString(body)
     except DecodeError:
-        raise CommandRejected("malformed transaction") from None
+        if (transaction := parse_older_transaction(body)) is None:
+            raise CommandRejected("malformed transaction") from None
+        return transaction
 
 
 def check_oid_limit(records: Sequence[pb.NewRecord], oid_limit: int) -> None:
