@@ -176,9 +176,11 @@ def error_after_send(
 ) -> ClusterError:
     """Return the error to raise instead of `error` when a commit request may already have succeeded.
 
-    This is normally CommitOutcomeUnknown, because only a node's rejection proves that nothing was changed.
+    This is normally CommitOutcomeUnknown, because only a node's rejection proves that nothing was changed. A quota
+    refusal is no such proof: a later leader may accept the earlier request.
     """
-    if isinstance(error, RequestRefused | CommitLostInFailover | CommitOutcomeUnknown):
+    is_rejected = isinstance(error, RequestRefused) and not error.failure.over_quota
+    if is_rejected or isinstance(error, CommitLostInFailover | CommitOutcomeUnknown):
         return error
     text = f"the commit was sent, and may have succeeded: {error}"
     return CommitOutcomeUnknown(text, transaction_id, body, epoch)

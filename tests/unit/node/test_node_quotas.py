@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import ZODB
 from persistent.list import PersistentList
-from raftstorage.client import QuotaExceeded
+from raftstorage.client import CommitOutcomeUnknown, QuotaExceeded
 from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.quota import MIN_MARGIN_BYTES, is_exempt
@@ -199,3 +199,19 @@ def test_the_size_follows_what_is_stored_through_a_random_history(hosting, tmp_p
         expected, overhead = stored_bytes()
         assert 0 <= status(hosting).bytes - expected <= overhead, action
     assert empty_size() == initial_size
+
+
+def test_a_refusal_does_not_resolve_an_unknown_outcome(hosting, session):
+    storage = hosting.database("shop").storage
+    while not session.call(commit=commit(description=bytes(60_000))).failure.over_quota:
+        pass
+    delayed = pb.Commit(
+        transaction_id=os.urandom(16), transaction=pb.Transaction(description=bytes(60_000)).SerializeToString()
+    )
+    with pytest.raises(CommitOutcomeUnknown, match="quota") as unknown:
+        storage.commit_outcome(CommitOutcomeUnknown("", delayed.transaction_id, delayed.transaction))
+    hosting.catalog.set_quota("shop", 10 * QUOTA)
+    hosting.nodes.stop(1)
+    hosting.nodes.start(1)
+    with closing(WireSession(hosting.channel(), "shop")) as later:
+        assert later.call(commit=delayed).committed.tid == storage.commit_outcome(unknown.value)
