@@ -199,6 +199,13 @@ class BackupSet:
             if point is None:
                 reason = f"a pack or prune has removed that point in time from the database {entry.name}"
                 raise NoSuchMoment(self._describe_gap(min(requested, latest.last), reason))
+            if entry.is_partial and requested > entry.last:
+                log.warning(
+                    "warning: the backup lacks the latest transactions of the database %s, whose primary was in "
+                    "another cluster. Transactions that also changed other databases may be split. Restore it "
+                    "from that cluster's backup",
+                    entry.name,
+                )
             found.append(RestorePoint(entry.name, archive, point))
         if latest.last != Z64 and at is not None and all(each.point == Z64 for each in found):
             raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))

@@ -4,7 +4,8 @@ A transaction over several databases is one log entry and has one tid, so a cut 
 That stays true if every tid of the cut is limited to the same point in time.
 
 A secondary site is the exception: it replicates each database independently, in separate log entries. Its cuts
-therefore record up to which time all databases had caught up.
+therefore record up to which time all databases had caught up. A database whose primary is in another cluster can
+also lack transactions: see `CutEntry.is_partial`.
 
 Cuts are numbered, immutable files next to the default database's manifests. A cut is deleted once a later cut has
 the same databases, so the cuts that remain also record when databases were created, renamed and dropped.
@@ -46,6 +47,7 @@ class CutEntry(NamedTuple):
         last: The database's last tid, or Z64 if it was empty.
         first: The database had no transaction before this tid. Z64 if that is unknown.
         backup: The id of the database's backup. Empty if an older release wrote the cut.
+        is_partial: The database had transactions after `last`, which its site role kept out of the backup.
     """
 
     id: str
@@ -53,6 +55,7 @@ class CutEntry(NamedTuple):
     last: bytes
     first: bytes
     backup: str = ""
+    is_partial: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +143,7 @@ class CutFiles:
                 bytes.fromhex(each["last"]),
                 bytes.fromhex(each["first"]),
                 each.get("backup", ""),
+                each.get("is_partial", False),
             )
             for each in fields["databases"]
         ]

@@ -129,7 +129,8 @@ class BackupSetJob(ExitStack):
     def run(self) -> PassResult:
         """Save all transactions committed before this call, publish their cut, and prune.
 
-        A failure in one database does not stop the others, but no cut is published without it.
+        A failure in one database does not stop the others, but no cut is published without it, unless its site
+        role is the cause (see `_may_be_partial`).
 
         Raises:
             BackupError: The location cannot be used for this cluster, or the whole site is fenced.
@@ -151,8 +152,10 @@ class BackupSetJob(ExitStack):
         if len(fenced) == len(databases):
             raise SourceFenced(str(fenced[0].error))
         warnings += [f"the database {each.name} has moved to another cluster: back it up there" for each in fenced]
-        # A fenced database prevents the cut if a forced promotion has left transactions behind in it.
-        errors = {each.name: each.error for each in databases if each.error and not (cut and each in fenced)}
+        # A fenced database fails if a forced promotion has left transactions behind in it.
+        complete = {each.id for each in cut.databases if not each.is_partial} if cut else set()
+        moved = [each for each in fenced if each.directory in complete]
+        errors = {each.name: each.error for each in databases if each.error and each not in moved}
         if cut is None and not errors:
             raise Unavailable("the databases were saved, but not in a consistent state: run the backup again")
         if cut is not None:
@@ -273,14 +276,19 @@ class BackupSetJob(ExitStack):
         entries = []
         for status in statuses:
             database = self._databases[status.id]
-            if database.directory is None or not isinstance(database.error, FilesLost | SourceFenced | None):
+            may_be_partial = _may_be_partial(status, statuses[0], database.error)
+            is_saved = may_be_partial or isinstance(database.error, FilesLost | SourceFenced | None)
+            if database.directory is None or not is_saved:
                 return None
             first = known[database.directory].first if database.directory in known else Z64
             archive = self._backups.archive(database.directory)
-            if first == Z64 and any(part.after == part.whole_from == Z64 for part in archive.manifest.parts):
-                first = archive.next_transaction(Z64, status.last_tid)  # a prune will remove this information
+            manifest, tid = archive.manifest, status.last_tid
+            if may_be_partial and manifest.number:
+                tid = min(tid, archive.latest_state(tid))
+            if first == Z64 and any(part.after == part.whole_from == Z64 for part in manifest.parts):
+                first = archive.next_transaction(Z64, min(tid, manifest.last))  # a prune will remove this fact
             entries.append(
-                CutEntry(database.directory, status.name, status.last_tid, first, archive.manifest.backup)
+                CutEntry(database.directory, status.name, tid, first, manifest.backup, tid < status.last_tid)
             )
             if self._backups.stored_point(entries[-1]) is None:
                 return None
@@ -325,6 +333,17 @@ class BackupSetJob(ExitStack):
                 result = PassResult({}, {}, None, [f"backup failed, will retry: {error}"])
                 pause = min(max(2 * pause, MIN_BACKOFF_SECONDS), max(every, MAX_BACKOFF_SECONDS))
             yield result
+
+
+def _may_be_partial(status: DatabaseStatus, default: DatabaseStatus, error: Exception | None) -> bool:
+    """Return whether a database has failed because of a site role that the rest of the site does not share.
+
+    A tenant can put its database into such a role, which must not cost the others their cuts and prunes.
+    """
+    if isinstance(error, SourceFenced):
+        return status.followed.stopped and not default.followed.stopped
+    is_unreadable = isinstance(error, Unavailable) and bool(status.followed.whole_from)
+    return is_unreadable and not (is_following(default) or default.followed.stopped)
 
 
 def _find_split(statuses: Sequence[DatabaseStatus]) -> bytes:
