@@ -63,8 +63,8 @@ class ClusterFollower:
     def run(self, should_continue: Callable[[], bool], *, waits: bool = False) -> None:
         """Replicate while `should_continue` returns True. Failures are logged and retried.
 
-        Raises ClusterError if the target is unreachable at the start, and CommandError if it has a primary
-        database with data. Nothing has been changed then. With `waits`, these errors are logged and retried too.
+        Raises ClusterError if the target is unreachable at the start, and CommandError if it is a primary
+        site with data. Nothing has been changed then. With `waits`, these errors are logged and retried too.
         """
         if not waits:
             self._reserve_target()
@@ -90,7 +90,10 @@ class ClusterFollower:
 
     def _reserve_target(self) -> None:
         """Check that the target can be a secondary site, and make its default database refuse writes."""
-        for each in self._target.list_databases():
+        databases = self._target.list_databases()
+        # The default database decides for the site. A tenant can promote a named database, whose follower then
+        # reports that it cannot replicate.
+        for each in () if databases[0].is_following else databases:
             if each.accepts_writes and not (each.is_empty or each.has_unfenced_source):
                 raise CommandError(
                     f"cannot replicate all databases into {self._target.site}: its database {each.name} has data "

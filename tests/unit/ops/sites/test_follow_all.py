@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.ops.errors import CommandError
 from raftstorage.ops.sites.follow_all import ClusterFollower
 from raftstorage.ops.sites.pairing import SiteDatabase
 from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
@@ -32,3 +33,13 @@ def test_an_empty_database_does_not_follow_its_own_replica(opened):
     with pytest.raises(SiteRoleRefused, match="it replicates from this cluster"):
         Replicator(secondary, primary, "secondary:1").begin()
     assert not set_site_role(primary).following
+
+
+def test_a_promoted_database_does_not_stop_the_follower_of_a_secondary_site():
+    databases = [SiteDatabase("", "1", "site", is_following=True), SiteDatabase("p", "promoted", "site/promoted")]
+    mock_catalog = Mock(list_databases=lambda: databases)
+    follower = ClusterFollower(mock_catalog, mock_catalog, MagicMock(), Mock(), Mock())
+    follower.run(lambda: False)
+    databases[0] = SiteDatabase("", "1", "site", is_empty=True)
+    with pytest.raises(CommandError, match="promoted has data"):
+        follower.run(lambda: False)
