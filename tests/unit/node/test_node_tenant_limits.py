@@ -10,17 +10,19 @@ from contextlib import closing
 
 import grpc
 import pytest
+from raftstorage.client.routing.blobs import PIECE_BYTES
 from raftstorage.node.rpc import limits
 from raftstorage.node.rpc.server import ServerCall
 from raftstorage.node.service import read_handlers, reads
 from raftstorage.node.service import server as node_server
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import client_access
+from ZODB.blob import Blob
 
 from tests.support.certificates import Authority
 from tests.support.in_process import SECONDS
 from tests.support.wire import WireSession, commit
-from tests.unit.node.databases import Hosting, start_nodes
+from tests.unit.node.databases import Hosting, start_nodes, write
 
 MAX_CONNECTIONS = 20
 
@@ -37,7 +39,7 @@ def hosting(tmp_path, monkeypatch):
     tls = authority.issue(tmp_path / "node", "peer")
     with start_nodes(tmp_path, 1, tls=tls) as nodes, Hosting(nodes, access("operator")) as hosting:
         hosting.catalog.create(["a", "b"])
-        hosting.access = access
+        hosting.access, hosting.authority = access, authority
         yield hosting
 
 
@@ -161,3 +163,22 @@ def test_debug_logging_omits_headers(hosting, caplog):
     with pytest.raises(grpc.RpcError, match="token is unknown"):
         status(b"", metadata=[("authorization", "Bearer the-secret")])
     assert "refused" in caplog.text and "the-secret" not in caplog.text
+
+
+def test_a_download_resumes_after_its_call_is_reset(hosting, monkeypatch, tmp_path):
+    content, tls = os.urandom(3 << 20), hosting.authority.issue(tmp_path / "tenant", "writer/a")
+    write(hosting.database("a", tls=tls, blob_dir=str(tmp_path / "writer")), blob=Blob(content))
+    calls, send = [], ServerCall.send_pieces
+
+    def reset_at_third_piece(call, pieces):
+        if sum(map(len, pieces)) > PIECE_BYTES:
+            calls.append(call)
+            if calls.count(call) == 3:
+                call.reset("a mock of a tenant's full buffers")
+        return send(call, pieces)
+
+    monkeypatch.setattr(ServerCall, "send_pieces", reset_at_third_piece)
+    reader = hosting.database("a", tls=tls, blob_dir=str(tmp_path / "reader"))
+    with reader.transaction() as connection, connection.root()["blob"].open() as file:
+        assert file.read() == content
+    assert len(set(calls)) > 1
