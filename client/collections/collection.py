@@ -46,6 +46,7 @@ from .declared import (
     each,
     has_none_as_default,
     is_left_to_rebuild,
+    is_multivalued,
     key_index_name,
     parse_declaration,
 )
@@ -667,6 +668,9 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
                 value = state.get(attribute)
                 if type(value) not in SCALAR_TYPES:
                     references.track_references(self, value, member, name, index)
+                    if is_complete and isinstance(value, Persistent) and is_multivalued(value):
+                        # A concurrent change of the container does not store an owner that is not a member yet.
+                        connection.read_set.add_exclusive(value)
             if not index.is_ready:
                 connection.read_set.add_exclusive(member)  # never merge with the change that `rebuild` makes
                 if not is_complete and is_left_to_rebuild(

@@ -6,13 +6,15 @@ it, because it does not revert index records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import transaction
+from raftstorage.proto.records import may_have_attribute
 
 from .commit_plan import CommitPlan
 from .index_state import (
+    PART_OF,
     WANTED_BY,
     IndexEntries,
     entries_in_record,
@@ -50,7 +52,7 @@ class UndoneRecord(NamedTuple):
 
 
 def plan_indexes(
-    database: DatabaseContext, members: Iterable[StoredMember], undone: Sequence[UndoneRecord] = ()
+    database: DatabaseContext, members: Sequence[StoredMember], undone: Sequence[UndoneRecord] = ()
 ) -> tuple[CommitPlan, set[bytes]]:
     """Return the plan that applies the changes of `members` to the latest indexes.
 
@@ -64,7 +66,7 @@ def plan_indexes(
     latest: IndexingConnection = database.connect(manager)
     try:
         deltas: dict[int, list[IndexDelta]] = {}
-        for stored in members:
+        for stored in [*members, *_find_other_owners(latest, members, undone)]:
             for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
                 deltas.setdefault(collection, []).append(delta)
         if not deltas:
@@ -81,6 +83,17 @@ def plan_indexes(
     finally:
         manager.abort()
         latest.close()
+
+
+def _find_other_owners(
+    latest: IndexingConnection, members: Sequence[StoredMember], undone: Sequence[UndoneRecord]
+) -> Iterator[StoredMember]:
+    """Yield the owners of undone lists and mappings that are not in `members`. They may have been added since."""
+    containers = (each.oid for each in undone if may_have_attribute(each.record, PART_OF))
+    owners = {number.to_bytes(8) for oid in containers for number in load_backlinks(latest, oid).get(PART_OF, ())}
+    for oid in sorted(owners - {each.oid for each in members}):
+        record = load_record(latest, oid)
+        yield StoredMember(oid, record, record)
 
 
 def _compute_deltas(

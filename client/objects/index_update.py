@@ -288,6 +288,8 @@ class IndexUpdater:
             if owner._p_changed:  # it will not be registered again
                 self._record_member(owner)
             owner._p_changed = True
+        else:  # conflict with a transaction that adds the former member again, with the container's old items
+            self._connection.read_set.add_exclusive(owner)
 
     def collection(self, number: int) -> Any:
         """Return the collection with the given id, or None if it no longer exists.

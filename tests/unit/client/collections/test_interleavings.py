@@ -1,0 +1,59 @@
+"""Transactions that change different records, although each affects the other's index entries."""
+
+import pytest
+import transaction
+from persistent.list import PersistentList
+from raftstorage.client import ConflictError
+from raftstorage.client.collections import Collection, each
+
+from tests.unit.client.collections.invoices import Thing
+
+
+def commit(connection):
+    connection.transaction_manager.commit()
+    return connection.db().storage.lastTransaction()
+
+
+@pytest.fixture
+def things(connection):
+    things = connection.root.things = Collection(Thing, key="number", indexes=["value", each("tags")])
+    things.update(Thing(number=n, value=n, note=n, tags=PersistentList()) for n in range(3))
+    connection.root.first = things[0]
+    commit(connection)
+    yield things
+    connection.sync()
+    assert things.check() == []
+
+
+@pytest.fixture
+def other(connection, things):
+    with connection.db().connect(transaction.TransactionManager()) as opened:
+        yield opened
+        opened.abort()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_adding_a_former_member_conflicts_with_a_change_of_its_list(connection, things, other, order):
+    things.remove(0)
+    commit(connection)
+    other.sync()
+    other.root.first.tags.append("new")
+    things.add(connection.root.first)
+    winner, loser = (connection, other)[::order]
+    commit(winner)
+    with pytest.raises(ConflictError):
+        commit(loser)
+
+
+def test_undoing_a_change_of_a_list_reindexes_an_owner_that_was_added_since(connection, things):
+    things.remove(0)
+    commit(connection)
+    connection.root.first.tags.append("new")
+    tid = commit(connection)
+    things.add(connection.root.first)
+    commit(connection)
+    for expected in (0, 1):  # undo, then redo
+        connection.db().undo(tid)
+        connection.sync()
+        assert things.find(tags="new").count() == expected
+        tid = connection.db().storage.lastTransaction()
