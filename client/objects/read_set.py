@@ -39,9 +39,14 @@ class ReadSet:
 
     def add_exclusive(self, obj: Persistent) -> None:
         """Add a loaded collection, member or index node. Unlike `add`, this does not follow BTree nodes."""
-        if obj._p_serial not in (None, Z64):
-            self.serials[obj._p_oid] = obj._p_serial
-            self.exclusive.add(obj._p_oid)
+        if obj._p_serial is not None:
+            self.add_exclusive_revision(obj._p_oid, obj._p_serial)
+
+    def add_exclusive_revision(self, oid: bytes, serial: bytes) -> None:
+        """Like `add_exclusive`, for an object that is not loaded."""
+        if serial != Z64:
+            self.serials[oid] = serial
+            self.exclusive.add(oid)
 
     def add(self, obj: Persistent) -> None:
         """Add a loaded object. For a BTree, add its loaded nodes too, and remember the unloaded nodes."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from persistent import Persistent
 
+from ..zodb import POSException
 from .export import require_persistent
 from .index_state import (
     IndexEntries,
@@ -67,6 +69,9 @@ def apply_plan(
     try:
         for oid in plan.collections:
             members[oid] = _members_of(connection, oid)
+        if plan.collections and plan.changed:
+            # Index records are restored, not recomputed, so they cannot be combined with a concurrent change.
+            _forbid_concurrent_changes(connection, plan.subtree.union(*members.values()))
         for oid in iter_prefetched(plan.changed, source, connection):
             record, serial = source.load(oid)
             has_file = is_blob(record, connection.db().classes)
@@ -88,6 +93,12 @@ def apply_plan(
         before.rollback()
         raise
     return connection.get(plan.target)
+
+
+def _forbid_concurrent_changes(connection: IndexingConnection, oids: Iterable[bytes]) -> None:
+    for oid in iter_prefetched(sorted(oids), connection):
+        with suppress(POSException.POSKeyError):  # the revert recreates the object
+            connection.read_set.add_exclusive_revision(oid, connection.load(oid)[1])
 
 
 def _members_of(connection: IndexingConnection, collection: bytes) -> set[bytes]:

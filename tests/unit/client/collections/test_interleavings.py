@@ -57,3 +57,36 @@ def test_undoing_a_change_of_a_list_reindexes_an_owner_that_was_added_since(conn
         connection.sync()
         assert things.find(tags="new").count() == expected
         tid = connection.db().storage.lastTransaction()
+
+
+def edit_value(things):
+    things[1].value = 7777
+
+
+def index_notes(things):
+    things.declare(key="number", indexes=["note"])
+    commit(things._p_jar)
+    things.rebuild()
+
+
+@pytest.mark.parametrize(
+    ("reverted", "concurrent"),
+    [
+        (lambda things: things.update(Thing(number=n, value=n) for n in range(500, 1000)), edit_value),
+        (lambda things: things.declare(key="number"), edit_value),
+        (lambda things: setattr(things[0], "note", 99), index_notes),
+    ],
+    ids=["new leaves", "dropped index", "new index"],
+)
+def test_reverting_a_collection_conflicts_with_its_writers(connection, things, other, reverted, concurrent):
+    things.update(Thing(number=n, value=n) for n in range(3, 500))
+    tid = commit(connection)
+    reverted(things)
+    commit(connection)
+    with connection.db().at(tid) as past:
+        connection.revert(past.root.things)
+    other.sync()
+    concurrent(other.root.things)
+    commit(other)
+    with pytest.raises(ConflictError):
+        commit(connection)
