@@ -708,9 +708,13 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
         """Raise StillReferred if an undo would restore a reference to a protected object that has been removed."""
         references.check_protected_references(self.index_set(), changes)
 
-    def update_indexes(self, changes: Sized[IndexDelta]) -> None:
+    def update_indexes(self, changes: Sized[IndexDelta], *, checks_references: bool = True) -> None:
         """Apply members' changes to the indexes. After NotUnique or StillReferred, nothing has changed."""
-        maintenance.update_indexes(self.index_set(), changes)
+        maintenance.update_indexes(self.index_set(), changes, checks_references=checks_references)
+
+    def require_unreferenced(self, member: Any, ignored: Sized[int]) -> None:
+        """Raise StillReferred if a foreign key refers to a member, unless the referrer's id is in `ignored`."""
+        references.require_unreferenced(self.index_set(), member, ignored)
 
     def check_member(self, member: Any) -> list[str]:
         """Return one line for each index that lacks an entry of an object that claims to be a member."""

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from raftstorage.client.objects.index_update import IndexDelta
 
 
-def update_indexes(index_set: IndexSet, changes: Sized[IndexDelta]) -> None:
+def update_indexes(index_set: IndexSet, changes: Sized[IndexDelta], *, checks_references: bool) -> None:
     """Apply members' changes to the indexes. After NotUnique or StillReferred, nothing has changed."""
     for member, _, after in changes:
-        if after is None:
+        if after is None and checks_references:
             require_unreferenced(index_set, member)
     check_unique(index_set, [claimed_keys(index_set, *change) for change in changes])
     index_set.jar.indexing.materialize_cursors(index_set.collection_id)

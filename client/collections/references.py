@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, Any
 
 from persistent import Persistent
@@ -70,8 +70,8 @@ def _register_reference(collection: IndexedCollection[Any], name: str, index: An
         collection._p_jar.readCurrent(value)
 
 
-def require_unreferenced(index_set: IndexSet, member: Any) -> None:
-    """Raise StillReferred if a protecting index refers to `member`.
+def require_unreferenced(index_set: IndexSet, member: Any, ignored: Container[int] = ()) -> None:
+    """Raise StillReferred if a protecting index refers to `member`, unless the referrer's id is in `ignored`.
 
     A concurrent transaction that adds such a reference will conflict with this transaction.
     """
@@ -89,7 +89,7 @@ def require_unreferenced(index_set: IndexSet, member: Any) -> None:
             index_set.jar.readCurrent(other)  # conflict if the foreign key is declared again
             continue
         ends = (OBJECT, member._p_oid, 0), (OBJECT, member._p_oid, 1 << 64)
-        if any(True for _ in tree.keys(*ends)):
+        if any(entry[-1] not in ignored for entry in tree.keys(*ends)):
             named = format_object(type(member), member._p_oid)
             raise StillReferred(f"cannot remove {named}: members of {other!r} refer to it through .{name}")
         for end in ends:

@@ -75,6 +75,7 @@ def plan_indexes(
             _stage_undone_records(latest, undone)
         for number, changes in deltas.items():
             _update_collection(latest, number, changes, is_undo=bool(undone))
+        _check_removals(latest, deltas, is_undo=bool(undone))
         plan, known = latest.changes().build_plan(), {each.oid: each.record for each in undone}
         plan = CommitPlan(
             {oid: each for oid, each in plan.records.items() if known.get(oid) != each.data}, plan.checks
@@ -152,7 +153,20 @@ def _update_collection(
         ]
         changes = [(member, before, after) for member, before, after in changes if before != after]
         collection.check_protected_references(changes)
-    collection.update_indexes(changes)
+    collection.update_indexes(changes, checks_references=False)
+
+
+def _check_removals(latest: IndexingConnection, deltas: dict[int, list[IndexDelta]], *, is_undo: bool) -> None:
+    """Raise StillReferred if a removed member is referenced after all deltas, whose original order is unknown."""
+    # A commit has already checked its own members, at the time of each removal.
+    checked = (
+        () if is_undo else {int.from_bytes(each[0]._p_oid) for changes in deltas.values() for each in changes}
+    )
+    for number, changes in deltas.items():
+        collection = latest.indexing.collection(number)
+        for member, before, after in changes:
+            if collection is not None and before is not None and after is None:
+                collection.require_unreferenced(member, checked)
 
 
 def _refresh_entries(collection: Any, number: int, member: Any) -> IndexEntries:

@@ -3,8 +3,8 @@
 import pytest
 import transaction
 from persistent.list import PersistentList
-from raftstorage.client import ConflictError
-from raftstorage.client.collections import Collection, each
+from raftstorage.client import ConflictError, UndoError
+from raftstorage.client.collections import Collection, StillReferred, each
 
 from tests.unit.client.collections.invoices import Thing
 
@@ -90,3 +90,39 @@ def test_reverting_a_collection_conflicts_with_its_writers(connection, things, o
     commit(other)
     with pytest.raises(ConflictError):
         commit(connection)
+
+
+@pytest.fixture
+def orders(connection, things):
+    orders = connection.root.orders = Collection(Thing, indexes=["thing"], protects=["thing"])
+    orders.add(Thing(thing=things[0]))
+    commit(connection)
+    return orders
+
+
+@pytest.mark.parametrize("ordered", [0, 1])
+def test_a_replay_removes_a_member_together_with_its_referrers(connection, things, orders, other, ordered):
+    orders.find().delete()
+    things.remove(0)
+    other.sync()
+    other.root.orders.add(Thing(thing=other.root.things[ordered]))
+    commit(other)
+    if ordered == 0:
+        with pytest.raises(StillReferred):
+            commit(connection)
+    else:
+        commit(connection)
+        assert (len(things), len(orders), orders.check()) == (2, 1, [])
+
+
+def test_an_undo_removes_a_member_together_with_its_referrers(connection, things, orders):
+    orders.add(Thing(thing=things.add(Thing(number=9))))
+    first = commit(connection)
+    orders.add(Thing(thing=things[9]))
+    second = commit(connection)
+    with pytest.raises(UndoError, match="refer to it"):
+        connection.db().undo(first)
+    connection.db().undo(second)
+    connection.db().undo(first)
+    connection.sync()
+    assert (len(things), len(orders), orders.check()) == (3, 1, [])
