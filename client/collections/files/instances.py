@@ -10,9 +10,11 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet
 from functools import partial
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, get_origin
 
 from persistent import Persistent
+from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
 
 from ...storage.guards import is_btree_node
 from ..attributes import is_slot
@@ -36,6 +38,10 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
     if missing and (dataclasses.is_dataclass(cls) or values.keys() <= parameters.keys()):
         raise ValueError(f"{cls.__name__} requires {', '.join(map(repr, missing))}")
     arguments = {} if missing else {name: values[name] for name in parameters if name in values}
+    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+        factory: Any = get_origin(field.default_factory) or field.default_factory
+        if field.name in arguments and factory in (PersistentList, PersistentMapping):
+            arguments[field.name] = _conform(values[field.name], factory())  # the annotation may say `list`
     made = cls.__new__(cls) if missing else cls(**arguments)
     state = getattr(made, "__dict__", {})
     for name, value in values.items():

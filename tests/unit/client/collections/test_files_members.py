@@ -1,6 +1,7 @@
 """What loading a file stores in new and existing members, and what a dump takes from their classes."""
 
 import io
+from dataclasses import dataclass, field
 from decimal import Decimal
 
 import pytest
@@ -146,3 +147,21 @@ def test_class_defaults_are_written(connection, dump, load):
     copies = connection.root["copies"] = Collection(Car)
     load(copies, io.StringIO(file.getvalue()))
     assert [(car.color, car.doors) for car in copies] == [("red", 4), ("yellow", 4), ("blue", 4)]
+
+
+@dataclass(eq=False)
+class Note(Persistent):
+    tags: list[str] = field(default_factory=PersistentList[str])
+    votes: dict[str, int] = field(default_factory=PersistentMapping)
+
+
+def test_a_field_gets_the_persistent_container_of_its_factory(connection):
+    notes = connection.root["notes"] = Collection(Note)
+    load_jsonl(notes, io.StringIO('{"tags": ["a"], "votes": {}}'))
+    connection.transaction_manager.commit()
+    (note,) = notes
+    note.tags.append("b")
+    note.votes["ada"] = 1
+    connection.transaction_manager.commit()
+    connection.cache.minimize()
+    assert (note.tags, note.votes) == (["a", "b"], {"ada": 1})
