@@ -13,7 +13,7 @@ from ..zodb import POSException
 from .declared import SCALAR_TYPES, AnyIndex, is_multivalued
 from .errors import StillReferred
 from .index_set import IndexedCollection, IndexSet
-from .index_trees import as_keys, leaf_of
+from .index_trees import Uniques, as_keys, leaf_of
 from .sort_keys import OBJECT, references_in
 
 if TYPE_CHECKING:
@@ -88,8 +88,9 @@ def require_unreferenced(index_set: IndexSet, member: Any, ignored: Container[in
         if tree is None or not protecting.indexes[name].protects:
             index_set.jar.readCurrent(other)  # conflict if the foreign key is declared again
             continue
-        ends = (OBJECT, member._p_oid, 0), (OBJECT, member._p_oid, 1 << 64)
-        if any(entry[-1] not in ignored for entry in tree.keys(*ends)):
+        ends = (OBJECT, member._p_oid), (OBJECT, member._p_oid, 1 << 64)
+        referrers = tree.values(*ends) if isinstance(tree, Uniques) else (entry[-1] for entry in tree.keys(*ends))
+        if any(referrer not in ignored for referrer in referrers):
             named = format_object(type(member), member._p_oid)
             raise StillReferred(f"cannot remove {named}: members of {other!r} refer to it through .{name}")
         for end in ends:

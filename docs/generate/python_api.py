@@ -24,7 +24,7 @@ INTERNAL_MEMBERS = {
     "Collection": """
         add_pending_members attributes check_protected_references defaults finish_rebuild
         has_new_indexes held index_set indexed_values reindex repair_member update_class_name update_indexes
-        upgrade_text_index""",
+        check_member require_unreferenced upgrade_text_index""",
     "Connection": """
         abandon_cursors adopt afterCompletion beforeCompletion blob_path changes detach_changes flush force_close
         get_loaded is_changing is_committing newTransaction new_objects open referenced_database_name register

@@ -126,3 +126,20 @@ def test_an_undo_removes_a_member_together_with_its_referrers(connection, things
     connection.db().undo(first)
     connection.sync()
     assert (len(things), len(orders), orders.check()) == (3, 1, [])
+
+
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_a_unique_index_can_be_a_foreign_key(connection, things, other, is_concurrent):
+    labels = connection.root.labels = Collection(Thing, unique=["thing"], protects=["thing"])
+    labels.remove(labels.add(Thing(thing=things[0])))
+    labels.add(Thing(thing=things[1]))
+    commit(connection)
+    other.sync()
+    other.root.labels.add(Thing(thing=other.root.first))
+    commit(other)
+    if is_concurrent:
+        things.remove(0)
+    else:
+        connection.sync()
+    with pytest.raises(StillReferred):
+        commit(connection) if is_concurrent else things.remove(0)
