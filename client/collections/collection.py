@@ -668,7 +668,12 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
                 value = state.get(attribute)
                 if type(value) not in SCALAR_TYPES:
                     references.track_references(self, value, member, name, index)
-                    if is_complete and isinstance(value, Persistent) and is_multivalued(value):
+                    if (
+                        is_complete
+                        and isinstance(value, Persistent)
+                        and is_multivalued(value)
+                        and not value._p_changed
+                    ):
                         # A concurrent change of the container does not store an owner that is not a member yet.
                         connection.read_set.add_exclusive(value)
             if not index.is_ready:

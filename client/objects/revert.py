@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from persistent import Persistent
+from raftstorage.proto.records import may_have_attribute, references
 
 from ..zodb import POSException
 from .export import require_persistent
 from .index_state import (
+    PART_OF,
     IndexEntries,
     entries_in_record,
     entries_of,
@@ -22,8 +24,8 @@ from .index_state import (
     set_entries,
 )
 from .mvcc import current_serial
-from .record_graph import iter_prefetched, load_record
-from .record_kinds import is_blob
+from .record_graph import iter_prefetched, load_record, traverse
+from .record_kinds import is_blob, is_index_record
 from .revert_plan import RevertPlan, RevertRefused, SharedPolicy, describe_object, describe_shared, plan_revert
 
 if TYPE_CHECKING:
@@ -69,9 +71,10 @@ def apply_plan(
     try:
         for oid in plan.collections:
             members[oid] = _members_of(connection, oid)
-        if plan.collections and plan.changed:
-            # Index records are restored, not recomputed, so they cannot be combined with a concurrent change.
-            _forbid_concurrent_changes(connection, plan.subtree.union(*members.values()))
+            _forbid_concurrent_changes(connection, oid, members[oid])
+        for oid in plan.collections.intersection(plan.changed):  # the earlier declaration may index any attribute
+            for member in iter_prefetched(sorted(members[oid]), connection):
+                _require_current(connection, member)
         for oid in iter_prefetched(plan.changed, source, connection):
             record, serial = source.load(oid)
             has_file = is_blob(record, connection.db().classes)
@@ -83,7 +86,9 @@ def apply_plan(
             on_object()
         connection.invalidate(changed)
         for oid, earlier in members.items():
-            _drop_members(connection, oid, earlier - _members_of(connection, oid))
+            restored = _members_of(connection, oid)
+            _drop_members(connection, oid, earlier - restored)
+            _forbid_changes_to_containers(connection, restored - earlier, changed)
         _index_reverted(connection, changed, plan)
         if plan.collections:
             _index_boundary(connection, source, plan)
@@ -95,10 +100,32 @@ def apply_plan(
     return connection.get(plan.target)
 
 
-def _forbid_concurrent_changes(connection: IndexingConnection, oids: Iterable[bytes]) -> None:
-    for oid in iter_prefetched(sorted(oids), connection):
-        with suppress(POSException.POSKeyError):  # the revert recreates the object
-            connection.read_set.add_exclusive_revision(oid, connection.load(oid)[1])
+def _forbid_concurrent_changes(connection: IndexingConnection, collection: bytes, members: set[bytes]) -> None:
+    """Conflict with other writers of a collection's indexes, whose records are restored and not recomputed."""
+
+    def visit(oid: bytes) -> Iterable[bytes]:
+        record = load_record(connection, oid)
+        if record is None or not (oid == collection or is_index_record(record)):
+            return ()
+        _require_current(connection, oid)
+        return (each for each in references(record) if each not in members)
+
+    traverse([collection], visit, connection)
+
+
+def _forbid_changes_to_containers(
+    connection: IndexingConnection, members: Iterable[bytes], written: Container[bytes]
+) -> None:
+    """Conflict with changes to the lists of former members. Such changes store neither a member nor an index."""
+    referred = {each for oid in members for each in references(connection.load(oid)[0])}
+    for oid in iter_prefetched(sorted(each for each in referred if each not in written), connection):
+        if may_have_attribute(load_record(connection, oid) or b"", PART_OF):
+            _require_current(connection, oid)
+
+
+def _require_current(connection: IndexingConnection, oid: bytes) -> None:
+    with suppress(POSException.POSKeyError):  # this transaction creates the object
+        connection.read_set.add_exclusive_revision(oid, connection.snapshot.load(oid)[1])
 
 
 def _members_of(connection: IndexingConnection, collection: bytes) -> set[bytes]:

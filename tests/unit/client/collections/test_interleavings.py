@@ -75,8 +75,9 @@ def index_notes(things):
         (lambda things: things.update(Thing(number=n, value=n) for n in range(500, 1000)), edit_value),
         (lambda things: things.declare(key="number"), edit_value),
         (lambda things: setattr(things[0], "note", 99), index_notes),
+        (lambda things: things.remove(0), lambda things: things._p_jar.root.first.tags.append("new")),
     ],
-    ids=["new leaves", "dropped index", "new index"],
+    ids=["new leaves", "dropped index", "new index", "former member"],
 )
 def test_reverting_a_collection_conflicts_with_its_writers(connection, things, other, reverted, concurrent):
     things.update(Thing(number=n, value=n) for n in range(3, 500))
