@@ -192,8 +192,9 @@ class ReadAhead:
 
     def stats(self) -> CacheStatistics:
         """Return the cache's statistics together with the read-ahead statistics."""
-        with self._lock:
-            self._process_completed()
+        if not self._lock.locked():  # a signal handler that closes the storage may have interrupted the holder
+            with self._lock:
+                self._process_completed()
         return self._cache.statistics()._replace(
             brought=self._fetched + self._warmed, brought_used=self._used, read_ahead=self._initial_window
         )

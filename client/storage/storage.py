@@ -61,6 +61,8 @@ from .undo import Description, iter_undoable, parse_undo_id, select_undoable, sp
 
 #: The environment variable that sets the default `zone`.
 ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
+#: If the cache stays locked for this long, `close` finishes in the background.
+CACHE_LOCK_TIMEOUT_SECONDS = 3.0
 
 
 @zope.interface.implementer(
@@ -323,6 +325,12 @@ class ClientStorage(ConflictResolvingStorage):
         if self.cluster.defer_until_committed(self.close):
             return
         self._committer.close()
+        if self.cache.wait_until_unlocked(CACHE_LOCK_TIMEOUT_SECONDS):
+            self._release_resources()
+        else:  # a signal handler cannot wait for the update of the cache that it has interrupted
+            threading.Thread(target=self._release_resources, name=f"{self._name}-closing", daemon=False).start()
+
+    def _release_resources(self) -> None:
         self._loader.close()
         self._opened.close()
         self.cluster.metrics.watch_cache(None)

@@ -1,10 +1,11 @@
-"""The cache file is saved for a process that only reads, and that never closes its storage."""
+"""The cache file is saved for a process that only reads, and that closes its storage abruptly or never."""
 
 from __future__ import annotations
 
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import closing
 
 import pytest
@@ -52,3 +53,20 @@ def test_cache_of_a_reader_is_saved_without_close(cluster, tmp_path, ending, sta
     with closing(CacheFile.open(tmp_path / "cache")) as file:
         assert file.load(cache := RecordCache()).tid == cluster.last
     assert set(cache) == oids
+
+
+@pytest.mark.parametrize("interrupted", ["cache", "read_ahead"])
+def test_close_that_interrupts_a_load_saves_the_cache(cluster, tmp_path, monkeypatch, interrupted):
+    monkeypatch.setattr("raftstorage.client.storage.storage.CACHE_LOCK_TIMEOUT_SECONDS", 0.01)
+    ZODB.DB(ClientStorage(cluster.addresses)).close()
+    storage = ClientStorage(cluster.addresses, cache_path=tmp_path / "cache", name="interrupted")
+    storage.load(bytes(8))
+    with getattr(storage._loader, interrupted)._lock:  # as in a signal handler
+        storage.close()
+    for thread in threading.enumerate():
+        if thread.name == "interrupted-closing":
+            thread.join()
+    assert storage.cluster.is_closed
+    with closing(CacheFile.open(tmp_path / "cache")) as file:
+        file.load(cache := RecordCache())
+    assert set(cache) == {bytes(8)}
