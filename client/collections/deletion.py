@@ -36,7 +36,7 @@ Removal = tuple[str, Any, int]
 def delete_members(scope: QueryContext, matches: Iterable[int]) -> int:
     """Implement `Query.delete`. After StillReferred, no member has been removed."""
     member_ids = array("q", matches)
-    if len(member_ids) <= FLUSH_INTERVAL_MEMBERS:
+    if len(member_ids) <= FLUSH_INTERVAL_MEMBERS or _overrides_discard(type(scope.collection)):
         scope.collection.remove_members(list(_load_members(scope, member_ids)))
         return len(member_ids)
     scope.collection.remove_members(())  # raises if the connection cannot change collections
@@ -52,6 +52,11 @@ def delete_members(scope: QueryContext, matches: Iterable[int]) -> int:
             savepoint.rollback()
             raise
     return len(member_ids)
+
+
+def _overrides_discard(cls: type) -> bool:
+    """Return whether a subclass of `Collection` has its own `discard`, which a batched deletion would bypass."""
+    return sum("discard" in vars(base) for base in cls.__mro__) > 1
 
 
 def _load_members(scope: QueryContext, member_ids: Sequence[int]) -> Iterator[Any]:

@@ -132,3 +132,18 @@ def test_a_large_deletion_that_fails_removes_nothing(connection, things, monkeyp
         things.find(number=below(100)).delete()
     connection.transaction_manager.commit()
     assert (len(things), len(others), things.check()) == (MEMBERS, 1, [])
+
+
+class Archiving(Collection):
+    def discard(self, member):
+        self.archive.append(member.number)
+        return super().discard(member)
+
+
+def test_a_large_deletion_calls_an_overridden_discard_in_query_order(connection):
+    things = connection.root["things"] = Archiving(Thing, key="number")
+    things.archive = PersistentList()
+    things.update(Thing(number=-n) for n in range(30))
+    assert things.find().order_by("number").delete() == 30
+    connection.transaction_manager.commit()
+    assert (things.archive, len(things), things.check()) == (list(range(-29, 1)), 0, [])
