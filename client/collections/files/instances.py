@@ -147,6 +147,11 @@ def _has_items(value: Any) -> bool:
     return type(value) in (tuple, frozenset) or isinstance(value, MutableSequence | MutableSet)
 
 
+def _is_standard_container(value: Any) -> bool:
+    is_standard = type(value).__module__.partition(".")[0] in ("builtins", "collections", "persistent", "BTrees")
+    return is_standard and isinstance(value, MutableMapping | MutableSequence | MutableSet)
+
+
 def _empty_like(sibling: Any) -> Any:
     """Return an empty container of the same type as another item, or None if that item is not a container."""
     return _refill(sibling, ()) if _has_items(sibling) or isinstance(sibling, MutableMapping) else None
@@ -163,6 +168,10 @@ def _refill(container: Any, contents: Any) -> Any:
     if isinstance(container, Persistent):
         container._p_activate()
     made = copy.copy(container)
+    state = getattr(made, "__dict__", {})
+    for name, part in list(state.items()):  # A shallow copy of a wrapper shares the container that has its items.
+        if name != "__parent__" and _is_standard_container(part) and part is vars(container).get(name):
+            state[name] = _refill(part, part)
     made.clear()
     (made.extend if isinstance(made, MutableSequence) else made.update)(contents)
     return made
