@@ -49,7 +49,7 @@ class WarmList:
 
     A node may have many databases, so the counts are kept serialized: `state` holds the oids, most reported first,
     followed by one byte for each oid's count. Rebuilding a full `state` takes milliseconds, so small reports are
-    collected first.
+    collected until they amount to half of `state`, or until the next save. Reading the list never rebuilds it.
     """
 
     def __init__(self) -> None:
@@ -95,7 +95,6 @@ class WarmList:
         delay = max(0.0, self._next_start - current_time)
         if delay > MAX_DELAY_SECONDS:
             return pb.WarmList()
-        self.merge_reports()
         count = min(len(self.state) // 9, MAX_WARM_OIDS)
         self._next_start = current_time + delay + count / WARM_UP_OBJECTS_PER_SECOND
         return pb.WarmList(oids=self.state[: 8 * count], delay_ms=round(1000 * delay))

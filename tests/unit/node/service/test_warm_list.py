@@ -63,10 +63,10 @@ def test_disk_error_is_only_logged(tmp_path, caplog):
     assert "failed to save the warm lists" in caplog.text
 
 
-def test_small_reports_are_merged_only_when_the_list_is_requested_or_saved(tmp_path):
+def test_small_reports_are_merged_only_when_the_list_is_saved(tmp_path):
     warm_list = reported(block(0), *[[7]] * 300)
-    assert warm_list.state == reported(block(0)).state
-    assert warm_list.schedule_warm_up(0).oids.startswith(join([7, 0]))
+    assert warm_list.schedule_warm_up(0).oids == join(block(0))
     warm_list.count_report(join([5]))
     asyncio.run(WarmListFiles(tmp_path, lambda: {"shop": warm_list}).save())
     assert (tmp_path / "shop").read_bytes()[4:].startswith(join([7, 5]))
+    assert warm_list.schedule_warm_up(0).oids.startswith(join([7, 5, 0]))
