@@ -74,7 +74,7 @@ def open_durable_state(
         databases.linked_files.log_segments = wal
         wal.on_segment = databases.linked_files.prelink_segment
         reconcile_log(wal, databases, installed)
-        if databases.default.blob_store.has_dedicated_files and applied_membership(databases, identity).ids == {
+        if databases.default.chunk_store.has_dedicated_files and applied_membership(databases, identity).ids == {
             identity.node_id
         }:
             compact_file_entries(wal, databases, identity.node_id)

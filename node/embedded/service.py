@@ -333,7 +333,7 @@ class LocalService(StorageService):
         """
         if not self._has_disk_space() or not self._driver.is_ready_leader:
             return None
-        return self._driver.engine.blob_store.link_dedicated_file(path)
+        return self._driver.engine.chunk_store.link_dedicated_file(path)
 
     def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
         """Return the path, offset and size of a blob's data, or None if the blob must be downloaded instead."""
@@ -352,7 +352,7 @@ class LocalService(StorageService):
         if not self._names_files:
             # Enable separate blob files in the database, once per node start. Afterwards, older releases reject
             # the database, and the next start finds a database with a single member.
-            if not self._driver.engine.blob_store.enable_dedicated_files():
+            if not self._driver.engine.chunk_store.enable_dedicated_files():
                 reply(None)
                 return
             await self._driver.flush()

@@ -18,7 +18,7 @@ from itertools import takewhile
 from pathlib import Path
 
 import google_crc32c
-from raftstorage.node.engine.blob_store import BlobStore, blob_deletions
+from raftstorage.node.engine.chunk_store import ChunkStore, blob_deletions
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import (
@@ -57,11 +57,11 @@ class MissingUpload(CommandRejected):
 class Blobs:
     """Applies upload commands, assigns uploads to committed records, and reads blobs."""
 
-    def __init__(self, state: EngineState, reader: Reader, blob_store: BlobStore, tier: Tier) -> None:
+    def __init__(self, state: EngineState, reader: Reader, chunk_store: ChunkStore, tier: Tier) -> None:
         self._state = state
         self._tier = tier
         self._reader = reader
-        self._blob_store = blob_store
+        self._chunk_store = chunk_store
         #: Reference counts by blob number, including changes that are not written yet. See `_adjust_refcount`.
         self.pending_refcounts: dict[int, int] = {}
         #: The size of the uploads that no record has claimed.
@@ -119,7 +119,7 @@ class Blobs:
             return ApplyResult(
                 index, rejection="the chunk starts beyond the end of the upload", uploaded_bytes=upload.size
             )
-        if upload.size and self._blob_store.dedicated_file(upload.number) is not None:
+        if upload.size and self._chunk_store.dedicated_file(upload.number) is not None:
             return ApplyResult(index, rejection="the upload is already complete", uploaded_bytes=upload.size)
         data = data[upload.size - command.offset :]  # Usually nothing is skipped, and nothing is copied.
         after = Upload(
@@ -128,7 +128,7 @@ class Blobs:
             int(google_crc32c.extend(upload.crc32c, data)),
             command.stamp,
         )
-        changes += self._blob_store.put_chunks(upload.number, upload.size, data, index, entry)
+        changes += self._chunk_store.put_chunks(upload.number, upload.size, data, index, entry)
         self._remove_upload_id(upload_id, changes)
         self._store_upload(upload_id, after, changes)
         changes.append(("uploads", idle_key(after), seal(upload_id)))
@@ -141,7 +141,7 @@ class Blobs:
         if self.find_upload(command.upload_id) is not None:
             return ApplyResult(index, rejection="an upload with this id already exists")
         upload = Upload(index, command.size, command.crc32c, command.stamp)
-        changes.append(self._blob_store.put_file(index, command.file, command.size, command.crc32c))
+        changes.append(self._chunk_store.put_file(index, command.file, command.size, command.crc32c))
         self._remove_upload_id(command.upload_id, changes)
         self._store_upload(command.upload_id, upload, changes)
         changes.append(("uploads", idle_key(upload), seal(command.upload_id)))
@@ -316,20 +316,20 @@ class Blobs:
         Returns None if the blob is not stored in a dedicated file.
         """
         blob = self._blob_at(oid, serial)
-        file = None if blob is None or not blob.size else self._blob_store.dedicated_file(blob.number)
+        file = None if blob is None or not blob.size else self._chunk_store.dedicated_file(blob.number)
         if blob is None or file is None:
             return None
         return self._state.store.blob_files.path(file.file.hex()), blob.size, blob.crc32c
 
     def _read_range(self, number: int, start: int, stop: int) -> Iterator[bytes]:
         """Yield the bytes of blob `number` from `start` up to `stop`, in pieces."""
-        if start < stop and (file := self._blob_store.dedicated_file(number)) is not None:
-            yield self._blob_store.read_range(file, start, stop - start)
+        if start < stop and (file := self._chunk_store.dedicated_file(number)) is not None:
+            yield self._chunk_store.read_range(file, start, stop - start)
             return
-        size = self._blob_store.blob_chunk_bytes
+        size = self._chunk_store.blob_chunk_bytes
         while start < stop:
             chunk, at = divmod(start, size)
-            piece = self._blob_store.read_chunk(number, chunk)[at : at + stop - start]
+            piece = self._chunk_store.read_chunk(number, chunk)[at : at + stop - start]
             if not piece:
                 raise EngineError(
                     f"blob chunk {blob_key(number, chunk).hex()} is corrupt: it is shorter than expected"

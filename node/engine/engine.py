@@ -12,9 +12,9 @@ from google.protobuf.message import DecodeError
 from raftstorage.node.engine.addressing import command_prefix
 from raftstorage.node.engine.apply import Commits
 from raftstorage.node.engine.batch import WriteBatch
-from raftstorage.node.engine.blob_store import BlobStore
 from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.catalog import Catalog
+from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
@@ -56,7 +56,7 @@ class Engine:
         state: The key space, and the values that all components share.
         reader: Reads revisions, object histories and transactions.
         scanner: Runs paged scans over many objects or transactions.
-        blob_store: Stores the bytes of blobs in chunks and files.
+        chunk_store: Stores the bytes of blobs in chunks and files.
         tier: Tracks the blobs that are offloaded to the blob store.
         blobs: Tracks uploads, and the blobs of committed records.
         fragments: Tracks the open fragment sequence of a large transaction, and orphaned fragments.
@@ -75,11 +75,11 @@ class Engine:
         self.state = state
         self.reader = Reader(state)
         self.scanner = Scanner(state, self.reader)
-        self.blob_store = BlobStore(state, linked_files)
+        self.chunk_store = ChunkStore(state, linked_files)
         self.tier = Tier(
             state, self.reader, catalog.rows[state.number].id.hex() if state.number else DEFAULT_FOLDER
         )
-        self.blobs = Blobs(state, self.reader, self.blob_store, self.tier)
+        self.blobs = Blobs(state, self.reader, self.chunk_store, self.tier)
         self.fragments = Fragments(state, self.blobs)
         self.gc_marks = GcMarks(state)
         self.subscriptions = Subscriptions(state)
@@ -98,11 +98,11 @@ class Engine:
     @property
     def stateful_parts(
         self,
-    ) -> tuple[EngineState | BlobStore | Blobs | Fragments | Packs | Subscriptions | Sites | Tier | Epochs, ...]:
+    ) -> tuple[EngineState | ChunkStore | Blobs | Fragments | Packs | Subscriptions | Sites | Tier | Epochs, ...]:
         """The components that hold state in memory, in the order in which they are loaded."""
         return (
             self.state,
-            self.blob_store,
+            self.chunk_store,
             self.blobs,
             self.fragments,
             self.packs,
@@ -200,8 +200,8 @@ class Engine:
             key = (state.entry_count - self._retention).to_bytes(8, "big")
             changes += [("id_order", key, None), ("ids", expired_id, None)]
             state.staged_ids[expired_id] = None
-        if self.blob_store.new_files:
-            self._batch.after_write.append(self.blob_store.confirm_new_files)
+        if self.chunk_store.new_files:
+            self._batch.after_write.append(self.chunk_store.confirm_new_files)
         self._batch.add(state, changes)
 
     def settle_sequence(self, entry: Entry, command: pb.Command | None, changes: list[Change]) -> bool:
@@ -281,7 +281,7 @@ class Engine:
 
     def digest(self) -> bytes:
         """Return a SHA-256 of all visible data, to compare replicas at the same applied index. This is slow."""
-        return StateDigest(self.state, self.reader, self.blob_store, self.fragments, self.tier).compute()
+        return StateDigest(self.state, self.reader, self.chunk_store, self.fragments, self.tier).compute()
 
     def start_verification(self, tid: bytes, references: bool) -> DatabaseScan:
         """Start a scan that verifies the checksums of all data as of `tid`, unaffected by later commits.
@@ -289,7 +289,7 @@ class Engine:
         With `references`, the scan also checks that current records refer only to existing objects. Raises Packed
         if `tid` is older than the latest pack.
         """
-        return DatabaseScan(self.state, self.reader, self.blob_store, self.tier, tid, references)
+        return DatabaseScan(self.state, self.reader, self.chunk_store, self.tier, tid, references)
 
     def approximate_objects(self) -> int:
         """Return the approximate number of objects."""

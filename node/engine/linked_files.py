@@ -76,7 +76,7 @@ class LinkedFiles:
         return file, location[2]
 
     def prelink_segment(self, path: Path, name: str, previous_name: str) -> None:
-        """Hard-link a new log segment into the blob store in advance, if the previous segment held blob chunks.
+        """Hard-link a new log segment into the chunk store in advance, if the previous segment held blob chunks.
 
         More chunks are then likely to follow. The log's writer thread calls this method, so that `link_entry`
         does not have to wait for the disk later.

@@ -14,8 +14,8 @@ import itertools
 from collections.abc import Callable, Generator, Iterator
 
 import google_crc32c
-from raftstorage.node.engine.blob_store import BlobStore
 from raftstorage.node.engine.catalog import scan_catalog_items
+from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import scan_mark_items
 from raftstorage.node.engine.kv import KeySpace
@@ -69,12 +69,12 @@ class StateDigest:
     """Hashes the key families in a fixed order, skipping packed revisions and orphaned fragments."""
 
     def __init__(
-        self, state: EngineState, reader: Reader, blob_store: BlobStore, fragments: Fragments, tier: Tier
+        self, state: EngineState, reader: Reader, chunk_store: ChunkStore, fragments: Fragments, tier: Tier
     ) -> None:
         self._state = state
         self._tier = tier
         self._reader = reader
-        self._blob_store = blob_store
+        self._chunk_store = chunk_store
         self._fragments = fragments
 
     def compute(self) -> bytes:
@@ -152,8 +152,8 @@ class StateDigest:
         if (row := self._tier.object_row(number)) is not None:
             yield "offloaded", blob_key(number), row
             return
-        for chunk in range(-(-size // self._blob_store.blob_chunk_bytes)):
-            yield "blobs", blob_key(number, chunk), self._blob_store.read_chunk(number, chunk)
+        for chunk in range(-(-size // self._chunk_store.blob_chunk_bytes)):
+            yield "blobs", blob_key(number, chunk), self._chunk_store.read_chunk(number, chunk)
 
     def _upload_items(self) -> Iterator[FamilyItem]:
         """Yield the state of all uploads, and the chunks of the unclaimed uploads.
@@ -287,7 +287,7 @@ class DatabaseScan:
     """
 
     def __init__(
-        self, state: EngineState, reader: Reader, blob_store: BlobStore, tier: Tier, tid: bytes, references: bool
+        self, state: EngineState, reader: Reader, chunk_store: ChunkStore, tier: Tier, tid: bytes, references: bool
     ) -> None:
         if tid < state.pack.tid:
             raise PackedError(state.pack.tid)
@@ -300,7 +300,7 @@ class DatabaseScan:
         self._reported: set[str] = set()  # Prevents duplicate reports for data that is read twice.
         self._state = state
         self._reader = reader
-        self._blob_store = blob_store
+        self._chunk_store = chunk_store
         self._tier = tier
         self._references = references
         self._origin = (state.pack, state.store)
@@ -389,10 +389,10 @@ class DatabaseScan:
             yield True
 
     def _verify_upload(self, key: bytes) -> Iterator[bool]:
-        index, chunk = 0, self._blob_store.blob_chunk_bytes
+        index, chunk = 0, self._chunk_store.blob_chunk_bytes
         while (upload := self._upload_at(key)) is not None and index * chunk < upload.size:
             try:
-                piece = self._blob_store.read_chunk(upload.number, index)
+                piece = self._chunk_store.read_chunk(upload.number, index)
             except EngineError as error:
                 self._report_corruption(f"upload {key[1:].hex()}: {error}")
                 return
@@ -488,7 +488,7 @@ class DatabaseScan:
 
     def _verify_blob(self, name: str, number: int, size: int, crc32c: int) -> Iterator[bool]:
         checksum = read = 0
-        chunk = self._blob_store.blob_chunk_bytes
+        chunk = self._chunk_store.blob_chunk_bytes
         for index in range(-(-size // chunk)):
             # Check before each chunk, because the blob may be offloaded between two steps.
             if (key := self._tier.object_key(number)) is not None:
@@ -496,7 +496,7 @@ class DatabaseScan:
                     raise EngineError(f"the blob is offloaded, but its object {key} is not listed as in use")
                 self.blobs += 1
                 return
-            piece = self._blob_store.read_chunk(number, index)
+            piece = self._chunk_store.read_chunk(number, index)
             if len(piece) != min(chunk, size - read):
                 raise EngineError(
                     f"blob chunk {blob_key(number, index).hex()} has an unexpected size of {len(piece)} bytes"

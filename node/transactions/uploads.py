@@ -234,7 +234,7 @@ class UploadScheduler:
         if before != self._last_other_commits:
             self._quiet_bytes = 0
         if self._quiet_bytes < self.quiet_after_bytes:
-            window, entry_bytes = self._window, self._engine.blob_store.blob_chunk_bytes
+            window, entry_bytes = self._window, self._engine.chunk_store.blob_chunk_bytes
         else:
             window, entry_bytes = max(self._window, QUIET_WINDOW_BYTES), self._engine.blobs.max_chunk_bytes
         while self._waiting and self._window_use.fits_window(Amount(sys.maxsize, window)):

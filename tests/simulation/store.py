@@ -127,8 +127,8 @@ class SimDatabases(Databases):
 
     def _create_engine(self, state: EngineState) -> Engine:
         engine = super()._create_engine(state)
-        engine.blob_store.blob_chunk_bytes = 16
-        engine.blob_store.min_linked_chunk_bytes = MIN_LINKED_CHUNK_BYTES
+        engine.chunk_store.blob_chunk_bytes = 16
+        engine.chunk_store.min_linked_chunk_bytes = MIN_LINKED_CHUNK_BYTES
         engine.packs.pack_step = partial(self._pack_step, engine.packs)  # type: ignore[method-assign]
         return engine
 

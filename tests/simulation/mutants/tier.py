@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import IO, Any
 from unittest import mock
 
-from raftstorage.node.engine.blob_store import blob_deletions
+from raftstorage.node.engine.chunk_store import blob_deletions
 from raftstorage.node.engine.tier import Tier
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.tier import offloader, transfer

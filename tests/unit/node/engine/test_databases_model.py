@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from raftstorage.node.engine.blob_files import SUFFIX
-from raftstorage.node.engine.blob_store import BlobStore
 from raftstorage.node.engine.catalog import Catalog
+from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.kv import NAMED_FAMILIES, MemoryStore
 from raftstorage.node.engine.reader import MAX_ID
@@ -294,8 +294,8 @@ class Run:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 200))])
 def test_databases_match_the_model(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BlobStore, "blob_chunk_bytes", CHUNK_BYTES)
-    monkeypatch.setattr(BlobStore, "min_linked_chunk_bytes", CHUNK_BYTES // 4)
+    monkeypatch.setattr(ChunkStore, "blob_chunk_bytes", CHUNK_BYTES)
+    monkeypatch.setattr(ChunkStore, "min_linked_chunk_bytes", CHUNK_BYTES // 4)
     monkeypatch.setattr(Catalog, "slot_count", SLOTS)
     run = Run(seed, tmp_path)
     try:

@@ -15,7 +15,7 @@ from hypothesis import event
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 from raftstorage.node.engine import apply, schema
-from raftstorage.node.engine.blob_store import BlobStore
+from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.fragments import split_transaction
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import read_record_header, read_transaction_header, seal
@@ -236,7 +236,7 @@ class FragmentMachine(EngineMachine):
 def test_fragments_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, size in (("apply.MAX_INLINE_BYTES", 8), ("apply.OIDS_PER_PAGE", 2), ("schema.CHUNK_BYTES", 5)):
         monkeypatch.setattr(f"raftstorage.node.engine.{name}", size)
-    monkeypatch.setattr(BlobStore, "blob_chunk_bytes", CHUNK)
+    monkeypatch.setattr(ChunkStore, "blob_chunk_bytes", CHUNK)
     explore(FragmentMachine, 12, steps=30)
 
 

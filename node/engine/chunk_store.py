@@ -34,7 +34,7 @@ from raftstorage.proto import BLOB_CHUNK_BYTES, BLOB_FILES_LEVEL, LINKED_BLOBS_L
 MIN_LINKED_CHUNK_BYTES = 64 << 10
 
 
-class BlobStore:
+class ChunkStore:
     """Stores the chunks of each blob under the blob's number, in the store or in a linked file."""
 
     #: Size of every chunk except the last chunk of an upload. The simulator uses smaller chunks.
