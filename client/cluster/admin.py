@@ -117,16 +117,20 @@ class SiteRoleRefused(ClusterError):
     """The cluster refused to change its site role. The message gives the reason."""
 
 
-def set_site_role(cluster: Cluster, request: pb.Stand | None = None, level: int = SITES_LEVEL) -> pb.Standing:
+def get_site_role(cluster: Cluster, level: int = SITES_LEVEL) -> pb.Standing:
+    """Return the cluster's site role as recorded in its log. Raises the errors of `set_site_role`."""
+    return set_site_role(cluster, pb.Stand(), level)  # an empty request changes nothing
+
+
+def set_site_role(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> pb.Standing:
     """Change the cluster's site role, and return the role as recorded in its log.
 
-    If `request` is None, only query the role. Raises SiteRoleRefused if the cluster refuses the change, and the
-    errors of `Cluster.call_leader`.
+    Raises SiteRoleRefused if the cluster refuses the change, and the errors of `Cluster.call_leader`.
     """
     if not cluster.supports_level(level):
         raise SiteRoleRefused("a node is too old to support replication between sites: upgrade all nodes")
     try:
-        return cluster.call_leader(Call("stand", request or pb.Stand()))[0].standing
+        return cluster.call_leader(Call("stand", request))[0].standing
     except RequestRefused as refused:
         raise SiteRoleRefused(refused.failure.message) from refused
 

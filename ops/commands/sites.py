@@ -121,7 +121,7 @@ def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: b
     from raftstorage.ops.sites.fencing import describe_distrust
 
     try:
-        standing = admin.set_site_role(cluster)
+        standing = admin.get_site_role(cluster)
     except ClusterError as error:
         raise CommandError(str(error)) from None
     distrust = "" if site == standing.site else describe_distrust(cluster, standing)
@@ -159,7 +159,7 @@ def _refuse_connection(problem: str, site: str) -> Cluster:
 def _describe_promotion(cluster: Cluster) -> dict[str, Any]:
     """Return the JSON result of `promote`. `unfenced_site` is the old primary, if it may still accept writes."""
     try:
-        standing = admin.set_site_role(cluster)
+        standing = admin.get_site_role(cluster)
     except ClusterError as error:
         raise CommandError(f"the promotion succeeded, but its result cannot be read: {error}") from None
     return {"last_common": standing.common.hex(), "unfenced_site": standing.site or None}
@@ -234,7 +234,7 @@ def _promote_secondary(
     primary site if `site` is not the primary.
     """
     from raftstorage.client import ClusterError
-    from raftstorage.client.cluster.admin import set_site_role
+    from raftstorage.client.cluster.admin import get_site_role
     from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, find_primary
     from raftstorage.ops.sites.promote import CatchUpFailed, SwitchoverSuperseded, new_takeover_id, switch_over
     from raftstorage.ops.sites.replicator import SwitchRefused, switch_source
@@ -251,7 +251,7 @@ def _promote_secondary(
             f"--addresses {shlex.quote(site)} --force`"
         ) from None
     except ClusterError as error:
-        standing = set_site_role(cluster)
+        standing = get_site_role(cluster)
         is_late = (
             isinstance(error, SwitchoverSuperseded)
             or standing.stopped

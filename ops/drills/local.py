@@ -262,8 +262,8 @@ def _spawn_cli(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[Any
 
 def _last_common_tid(promoted: LocalCluster) -> bytes:
     """Return the last tid that the promoted site replicated from the old primary."""
-    from raftstorage.client.cluster.admin import set_site_role
+    from raftstorage.client.cluster.admin import get_site_role
     from raftstorage.ops.connect import ClusterConnections
 
     with ClusterConnections("raftstorage drill", RECOVERY_TIMEOUT_SECONDS, RECOVERY_TIMEOUT_SECONDS) as clusters:
-        return set_site_role(clusters.open_cluster(promoted.addresses)).common
+        return get_site_role(clusters.open_cluster(promoted.addresses)).common

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name, join_database
@@ -51,11 +51,11 @@ def describe_distrust(cluster: Cluster, role: pb.Standing) -> str:
 
 def require_switchover_source(site: Cluster, target: Cluster, address: str) -> pb.Standing:
     """Return the role of `site`. Raise NotPrimary unless it accepts writes or has an unused fence for `target`."""
-    role = set_site_role(site)
+    role = get_site_role(site)
     if role.following:
         raise NotPrimary(address, role)
     if role.stopped:
-        is_used = set_site_role(target).lineage.promoted > role.lineage.promoted
+        is_used = get_site_role(target).lineage.promoted > role.lineage.promoted
         if is_used or not is_fenced_for(role, target):
             raise NotPrimary(address, role)
     return role
@@ -93,7 +93,7 @@ def find_primary(address: str, connect: Callable[[str], Cluster]) -> FoundSite:
     with suppress(ClusterError, ValueError):
         while not is_backup(address):
             cluster = connect(address)
-            role = set_site_role(cluster)
+            role = get_site_role(cluster)
             if not (role.following or role.stopped):
                 return FoundSite(address, is_confirmed=True)
             if cluster.cluster_id in visited:

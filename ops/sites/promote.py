@@ -6,7 +6,13 @@ import os
 from contextlib import suppress
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, copy_subscriptions, set_site_role, unsubscribe
+from raftstorage.client.cluster.admin import (
+    SiteRoleRefused,
+    copy_subscriptions,
+    get_site_role,
+    set_site_role,
+    unsubscribe,
+)
 from raftstorage.client.errors import ClusterError
 from raftstorage.ops.sites.fencing import addresses_of, fence_id, require_switchover_source
 from raftstorage.ops.sites.replicator import Replicator, subscriber_name
@@ -131,7 +137,7 @@ def force_promote(target: Cluster, takeover: bytes = b"", site: str = "", follow
     `site` gives the addresses at which to fence the old primary later, if they differ from the replication source.
     `following` is as for `Replicator.begin`. Raises SiteRoleRefused if the target has no consistent state yet.
     """
-    role = set_site_role(target)
+    role = get_site_role(target)
     if role.following and site not in ("", role.site):
         known = role.lineage
         follow = pb.Follow(following=role.following, site=site, history=role.history)

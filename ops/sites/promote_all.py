@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.admin import get_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
@@ -89,7 +89,7 @@ class ClusterPromotion:
                 echo(f"a planned switchover is not possible: {error}", err=True)
                 remaining = [each for each in self._target.list_databases() if each.is_following] + remaining
         failures = self._promote_each(remaining, promote_database)
-        roles = {each.id: set_site_role(self._open_here(each.location)) for each in databases}
+        roles = {each.id: get_site_role(self._open_here(each.location)) for each in databases}
         forced = [
             split_from[each.id]
             for each in remaining
@@ -114,7 +114,7 @@ class ClusterPromotion:
     def _complete_until(self, database: SiteDatabase) -> bytes:
         """Return the time, as a tid, up to which a database is known to have all transactions of its source."""
         cluster = self._open_here(database.location)
-        role = set_site_role(cluster)
+        role = get_site_role(cluster)
         if not role.following:
             return role.common
         return max(cluster.invalidations.latest, timestamp_tid(role.complete / 1000) if role.complete else Z64)
@@ -139,7 +139,7 @@ class ClusterPromotion:
         """Switch over, and return the replicas that were left out because their source is not the primary."""
         following = [each for each in databases if each.is_following]
         first = self._open_here(following[0].location)
-        role = set_site_role(first)
+        role = get_site_role(first)
         if not self._site and (distrust := describe_distrust(first, role)):
             raise ClusterError(
                 f"this command does not open {role.site}: {distrust}. Name the nodes of the other site with --site"
@@ -159,7 +159,7 @@ class ClusterPromotion:
             if (replica := pairs.get(each.id)) is not None and replica.is_following:
                 there, here = self._open_there(each.location), self._open_here(replica.location)
                 try:
-                    replication_id = switch_source(there, here, each.location, set_site_role(here).following)
+                    replication_id = switch_source(there, here, each.location, get_site_role(here).following)
                     require_switchover_source(there, here, each.location)
                 except NotPrimary as error:
                     # The default database decides for the site. A tenant can fence or move a named database.

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 
 from raftstorage.client.cluster import Cluster, gc_marker
-from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event
@@ -107,7 +107,7 @@ class Replicator:
             SubscriptionRefused: The source rejects the target as a subscriber.
         """
         site, target = self._source, self._target
-        role = set_site_role(target, level=site.level)
+        role = get_site_role(target, level=site.level)
         if role.takeover and not (role.following or role.stopped):
             if role.site and isinstance(site, ClusterSource):
                 fence_old_primary(site.cluster, target, role)
@@ -117,7 +117,7 @@ class Replicator:
             raise SiteRoleRefused("cannot replicate into this cluster: it is a primary site that accepts writes")
         if role.stopped and isinstance(site, ClusterSource):
             _record_forced_failover(site.cluster, target)
-            role = set_site_role(target)
+            role = get_site_role(target)
         copy = read_position(target)
         last = copy.last_tid
         may_follow = role.following or (role.stopped and last <= role.common)
@@ -343,7 +343,7 @@ class Replicator:
         """Return whether this replicator should be active, as opposed to on standby."""
         if not self._local_node or self._target.leader_address() == self._local_node:
             return True
-        heard, since = set_site_role(self._target).heard, time.monotonic()
+        heard, since = get_site_role(self._target).heard, time.monotonic()
         if heard != self._last_activity[0] or not self._last_activity[1]:
             self._last_activity = heard, since
         return since - self._last_activity[1] > STANDBY_TIMEOUT_SECONDS
@@ -377,7 +377,7 @@ def switch_source(site: Cluster, target: Cluster, address: str, following: bytes
     without changing anything, if `site` could not be fenced for `target`, and SwitchRefused if `target` cannot
     replicate from it.
     """
-    if set_site_role(target).history in ("", site.history) or not site.site.names & target.site.names:
+    if get_site_role(target).history in ("", site.history) or not site.site.names & target.site.names:
         return following
     require_switchover_source(site, target, address)
     try:

@@ -16,7 +16,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ChangesLost, ClientDisconnected, ClientStorage, CommitOutcomeUnknown
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.admin import get_site_role, set_site_role
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
@@ -257,7 +257,7 @@ def test_no_oid_is_allocated_twice_across_a_forced_failover(sites: Sites, wait_f
     switch_site, replicas = storage.cluster._replicas._switch_site_if_promoted, storage.cluster._replicas
     watcher, replicas._watcher = replicas._watcher, None
     sites.force()
-    fence_old_primary(sites.first_cluster, sites.second_cluster, set_site_role(sites.second_cluster))
+    fence_old_primary(sites.first_cluster, sites.second_cluster, get_site_role(sites.second_cluster))
     Replicator(sites.second_cluster, sites.first_cluster, sites.second.addresses).begin()
     wait_for(lambda: storage.cluster.site.role.following, "the client to learn that its site is a secondary")
     replicas._watcher = watcher
@@ -309,7 +309,7 @@ def test_clients_switch_back_to_a_site_that_is_promoted_again(sites: Sites, wait
     serial = commit(storage, {z64: (z64, b"1")})
     sites.replicate()
     sites.force()
-    fence_old_primary(sites.first_cluster, sites.second_cluster, set_site_role(sites.second_cluster))
+    fence_old_primary(sites.first_cluster, sites.second_cluster, get_site_role(sites.second_cluster))
     wait_for(lambda: storage.cluster.invalidations.epoch == 1, "the client to switch sites")
     commit(storage, {z64: (serial, b"2")})
     force_promote(sites.first_cluster)

@@ -103,7 +103,7 @@ def test_roles_combine_per_database(secured: Secured, hosting: Hosting) -> None:
             client_access(options["tls"], options.get("token")), database=RIVAL
         ).welcome.read_only
         with pytest.raises(admin.SiteRoleRefused, match="requires the role writer"):
-            admin.set_site_role(other.cluster)
+            admin.get_site_role(other.cluster)
 
 
 @pytest.mark.parametrize("role", ["writer", "reader"])

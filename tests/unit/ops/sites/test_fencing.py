@@ -10,7 +10,13 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role, subscribe
+from raftstorage.client.cluster.admin import (
+    SiteRoleRefused,
+    get_site_role,
+    list_subscriptions,
+    set_site_role,
+    subscribe,
+)
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.commands.sites import _promote_secondary
@@ -50,14 +56,14 @@ class Sites:
         return next(cluster for cluster in self._storages if addresses_of(cluster) == where)
 
     def promote(self, secondary, source, *, force=False):
-        where, following = addresses_of(source), set_site_role(secondary).following
+        where, following = addresses_of(source), get_site_role(secondary).following
         _promote_secondary(
             secondary, lambda: source, where, following, without_answer=force, gone=False, connect=self.connect
         )
 
     def primaries(self):
         return [
-            each for each in self._storages if not (set_site_role(each).following or set_site_role(each).stopped)
+            each for each in self._storages if not (get_site_role(each).following or get_site_role(each).stopped)
         ]
 
 
@@ -154,12 +160,12 @@ def test_a_site_is_no_more_current_than_its_source(sites):
     with closing(Cluster(sites.north.addresses[0], name="reader", read_only=True)) as reader:
         reader.open(timeout=10.0)  # a follower has only a reader's rights at its source
         follow(sites.south, reader)
-    complete = set_site_role(sites.south).complete
-    assert 0 < complete <= set_site_role(sites.north).complete
+    complete = get_site_role(sites.south).complete
+    assert 0 < complete <= get_site_role(sites.north).complete
     set_site_role(sites.first, pb.Stand(stop=pb.Stop(takeover=os.urandom(16), site="elsewhere:1")))
-    before = set_site_role(sites.north).complete
+    before = get_site_role(sites.north).complete
     follow(sites.north, sites.first)
-    assert set_site_role(sites.north).complete == before
+    assert get_site_role(sites.north).complete == before
 
 
 def test_a_site_that_follows_a_backup_is_refused_too(sites, tmp_path):
@@ -186,7 +192,7 @@ def test_a_fenced_site_follows_only_a_backup_of_its_successor(star, tmp_path):
     follower = Replicator(BackupSource(store), star.first, "backup:place")
     with pytest.raises(SiteRoleRefused, match="the backup is not from that site"):
         follower.begin()
-    assert set_site_role(star.first).stopped
+    assert get_site_role(star.first).stopped
 
     last = star.write(star.north)
     BackupJob(archive, star.north, "backup").run()
@@ -199,10 +205,10 @@ def test_a_forced_promotion_records_the_other_primary_as_unfenced(star):
     star.promote(star.south, star.first, force=True)
     assert star.primaries() == [star.north, star.south]
     with pytest.raises(NotPrimary):
-        fence_old_primary(star.first, star.south, set_site_role(star.south))
-    assert set_site_role(star.south).site == addresses_of(star.north)
-    fence_old_primary(star.north, star.south, set_site_role(star.south))
-    assert star.primaries() == [star.south] and not set_site_role(star.south).site
+        fence_old_primary(star.first, star.south, get_site_role(star.south))
+    assert get_site_role(star.south).site == addresses_of(star.north)
+    fence_old_primary(star.north, star.south, get_site_role(star.south))
+    assert star.primaries() == [star.south] and not get_site_role(star.south).site
 
 
 def test_a_site_in_the_middle_of_a_chain_is_not_taken_for_the_fenced_primary(sites):
@@ -210,7 +216,7 @@ def test_a_site_in_the_middle_of_a_chain_is_not_taken_for_the_fenced_primary(sit
     follow(sites.south, sites.north)
     with pytest.raises(NotPrimary):
         fence_old_primary(sites.north, sites.south, force_promote(sites.south, new_takeover_id()))
-    assert set_site_role(sites.south).site
+    assert get_site_role(sites.south).site
 
 
 def test_the_follower_of_the_previous_source_is_refused(star):
@@ -258,7 +264,7 @@ def test_a_site_that_is_ahead_of_a_forced_primary_cannot_follow_it(star, is_pack
     with pytest.raises(CommandError, match="cannot switch over") as refused:
         star.promote(star.south, star.north)
     assert refused.value.exit_code == 1 and "--force" not in str(refused.value)
-    assert set_site_role(star.south).site == addresses_of(star.first)
+    assert get_site_role(star.south).site == addresses_of(star.first)
 
 
 def test_a_transaction_that_arrives_during_the_switch_prevents_it(star, monkeypatch):
@@ -272,7 +278,7 @@ def test_a_transaction_that_arrives_during_the_switch_prevents_it(star, monkeypa
     monkeypatch.setattr(Replicator, "_require_switch_allowed", deliver_late)
     with pytest.raises(SiteRoleRefused, match="still delivers"):
         follow(star.south, star.north)
-    assert set_site_role(star.south).site == addresses_of(star.first)
+    assert get_site_role(star.south).site == addresses_of(star.first)
 
 
 def test_a_site_that_is_behind_a_forced_primary_can_follow_it_after_a_pack(star):

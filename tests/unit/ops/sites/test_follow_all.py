@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import MagicMock, Mock
 
 import pytest
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.sites.follow_all import ClusterFollower
 from raftstorage.ops.sites.pairing import SiteDatabase
@@ -32,7 +32,7 @@ def test_an_empty_database_does_not_follow_its_own_replica(opened):
     reserve_as_secondary(primary, "secondary:1")
     with pytest.raises(SiteRoleRefused, match="it replicates from this cluster"):
         Replicator(secondary, primary, "secondary:1").begin()
-    assert not set_site_role(primary).following
+    assert not get_site_role(primary).following
 
 
 def test_a_promoted_database_does_not_stop_the_follower_of_a_secondary_site():

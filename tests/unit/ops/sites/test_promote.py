@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.ops.commands.sites import EXIT_NO_RESPONSE, _promote_secondary
@@ -75,7 +75,7 @@ def test_interrupted_switchover_can_be_repeated(sites: Sites, storages: Storages
             commit(each, {z64: (serial, b"2")})
     assert switch_over(site, secondary, "there:1", new_takeover_id()) == serial
     assert commit(new, {z64: (serial, b"2")}) > serial
-    assert not set_site_role(secondary).site and set_site_role(site).stopped
+    assert not get_site_role(secondary).site and get_site_role(site).stopped
 
 
 def test_early_link_failure_fences_no_site(
@@ -95,10 +95,10 @@ def test_old_primary_is_fenced_later_and_only_once(sites: Sites, storages: Stora
     follower.begin()
     takeover = new_takeover_id()
     force_promote(secondary, takeover)
-    assert set_site_role(secondary).site == "there:1"
+    assert get_site_role(secondary).site == "there:1"
     with pytest.raises(SiteRoleRefused, match="it is a primary site"):
         follower.begin()
-    assert set_site_role(site).stopped and not set_site_role(secondary).site
+    assert get_site_role(site).stopped and not get_site_role(secondary).site
     force_promote(site)
     with pytest.raises(SiteRoleRefused, match="it is a primary site"):
         follower.begin()
@@ -117,7 +117,7 @@ def test_old_primary_replicates_only_after_the_new_one_is_promoted(sites: Sites,
         back.begin()
     assert switch_over(site, secondary, "there:1", new_takeover_id()) == serial
     back.begin()
-    assert set_site_role(site).following
+    assert get_site_role(site).following
 
 
 def test_old_primary_reports_its_diverged_transactions(sites: Sites, storages: Storages) -> None:
@@ -125,7 +125,7 @@ def test_old_primary_reports_its_diverged_transactions(sites: Sites, storages: S
     Replicator(site, secondary, "there:1").begin()
     commit(primary_storage, {z64: (z64, b"1")})
     force_promote(secondary, new_takeover_id())
-    fence_old_primary(site, secondary, set_site_role(secondary))
+    fence_old_primary(site, secondary, get_site_role(secondary))
     with pytest.raises(SiteRoleRefused, match="has transactions after"):
         Replicator(secondary, site, "here:1").begin()
 
@@ -137,10 +137,10 @@ def test_new_secondary_at_the_old_primarys_address_is_not_fenced(sites: Sites, t
     with closing(Cluster(f"embedded:{tmp_path / 'new'}", name="new")) as new:
         new.open(timeout=10.0)
         with pytest.raises(SiteRoleRefused, match="another database"):
-            fence_old_primary(new, secondary, set_site_role(secondary))
+            fence_old_primary(new, secondary, get_site_role(secondary))
         Replicator(secondary, new, "here:1").begin()
-        fence_old_primary(new, secondary, set_site_role(secondary))
-        assert set_site_role(new).following and not set_site_role(secondary).site
+        fence_old_primary(new, secondary, get_site_role(secondary))
+        assert get_site_role(new).following and not get_site_role(secondary).site
 
 
 def test_stale_site_role_does_not_count_as_fenced(sites: Sites, tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_stale_site_role_does_not_count_as_fenced(sites: Sites, tmp_path: Path) 
     Replicator(site, secondary, "there:1").begin()
     with pytest.raises(ClientDisconnected):
         fence_old_primary(earlier, secondary, force_promote(secondary, new_takeover_id()))
-    assert set_site_role(secondary).site == "there:1"
+    assert get_site_role(secondary).site == "there:1"
 
 
 def test_command_stalls_until_the_sites_have_switched_back(
@@ -167,7 +167,7 @@ def test_command_stalls_until_the_sites_have_switched_back(
 
     def catch_up(self: Replicator, *, refresh: bool = False) -> bytes:
         last = real_catch_up(self, refresh=refresh)
-        if set_site_role(site).stopped:
+        if get_site_role(site).stopped:
             monkeypatch.undo()
             switch_over(site, secondary, "there:1", new_takeover_id())
             switch_over(secondary, site, "here:1", new_takeover_id())
@@ -177,7 +177,7 @@ def test_command_stalls_until_the_sites_have_switched_back(
     monkeypatch.setattr(Replicator, "catch_up", catch_up)
     with pytest.raises(SiteRoleRefused, match="has restarted replication"):
         switch_over(site, secondary, "there:1", new_takeover_id())
-    assert set_site_role(secondary).following
+    assert get_site_role(secondary).following
 
 
 @pytest.mark.parametrize("is_replicated", [False, True])
@@ -213,7 +213,7 @@ def test_completed_promotion_is_not_reported_as_failed(
             secondary,
             lambda: site,
             "there:1",
-            set_site_role(secondary).following,
+            get_site_role(secondary).following,
             without_answer=False,
             gone=False,
         )
@@ -249,7 +249,7 @@ def test_fenced_site_that_missed_the_forced_promotion(sites: Sites, storages: St
 def test_command_stalled_across_two_switchovers_forces_nothing(sites: Sites) -> None:
     site, secondary = sites
     Replicator(site, secondary, "there:1").begin()
-    following = set_site_role(secondary).following
+    following = get_site_role(secondary).following
 
     def reach_late() -> Cluster:
         switch_over(site, secondary, "there:1", new_takeover_id())
@@ -259,7 +259,7 @@ def test_command_stalled_across_two_switchovers_forces_nothing(sites: Sites) -> 
 
     with pytest.raises(CommandError, match="switched back"):
         _promote_secondary(secondary, reach_late, "there:1", following, without_answer=True, gone=False)
-    assert set_site_role(secondary).following
+    assert get_site_role(secondary).following
 
 
 @pytest.mark.parametrize("stalls_at", ["follow", "stop", "open"])
@@ -273,8 +273,8 @@ def test_stalled_command_does_not_undo_a_later_switchover(
     follower.begin()
     follower.catch_up(refresh=True)
 
-    def set_role_late(cluster: Cluster, request: pb.Stand | None = None, level: int = SITES_LEVEL) -> pb.Standing:
-        if request is not None and request.WhichOneof("news") == stalls_at:
+    def set_role_late(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> pb.Standing:
+        if request.WhichOneof("news") == stalls_at:
             monkeypatch.undo()
             switch_over(site, secondary, "there:1", new_takeover_id())
             switch_over(secondary, site, "here:1", new_takeover_id())
@@ -287,9 +287,9 @@ def test_stalled_command_does_not_undo_a_later_switchover(
         (CommandError, SiteRoleRefused), match=r"stale request|in the meantime|since this command started"
     ):
         _promote_secondary(
-            secondary, reach, "there:1", set_site_role(secondary).following, without_answer=True, gone=False
+            secondary, reach, "there:1", get_site_role(secondary).following, without_answer=True, gone=False
         )
-    assert set_site_role(secondary).stopped
+    assert get_site_role(secondary).stopped
     assert commit(primary_storage, {z64: (serial, b"2")})
 
 
@@ -312,7 +312,7 @@ def test_stalled_command_does_not_fence_a_site_that_was_promoted_again(
     monkeypatch.setattr("raftstorage.ops.sites.promote.set_site_role", set_role_late)
     with pytest.raises(CommandError, match="since this command started"):
         _promote_secondary(
-            secondary, lambda: site, "there:1", set_site_role(secondary).following, without_answer=True, gone=False
+            secondary, lambda: site, "there:1", get_site_role(secondary).following, without_answer=True, gone=False
         )
     serial = commit(primary_storage, {z64: (serial, b"2")})
     assert switch_over(site, secondary, "there:1", new_takeover_id()) == serial
@@ -334,7 +334,7 @@ def test_cluster_that_has_replicated_nothing_is_not_force_promoted(
             secondary,
             unreachable,
             "there:1",
-            set_site_role(secondary).following,
+            get_site_role(secondary).following,
             without_answer=without_answer,
             gone=False,
         )
@@ -352,10 +352,10 @@ def test_an_empty_cluster_is_forced_if_its_site_is_gone_or_was_empty(
     if not gone:
         follower.catch_up(refresh=True)
     _promote_secondary(
-        secondary, unreachable, "there:1", set_site_role(secondary).following, without_answer=True, gone=gone
+        secondary, unreachable, "there:1", get_site_role(secondary).following, without_answer=True, gone=gone
     )
     assert "accepts writes, but is empty" in capsys.readouterr().out
-    assert not set_site_role(secondary).following
+    assert not get_site_role(secondary).following
 
 
 def test_site_gets_its_id_after_the_replicator_has_connected(sites: Sites, storages: Storages) -> None:
@@ -367,4 +367,4 @@ def test_site_gets_its_id_after_the_replicator_has_connected(sites: Sites, stora
     reserve_as_secondary(secondary, "there:1")
     for _ in range(2):
         Replicator(site, secondary, "there:1").begin()
-    assert set_site_role(secondary).lineage.origin == name != ""
+    assert get_site_role(secondary).lineage.origin == name != ""

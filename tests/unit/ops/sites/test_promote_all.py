@@ -8,7 +8,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.admin import get_site_role, set_site_role
 from raftstorage.ops.commands.sites import _promote_database
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import CommandError
@@ -54,14 +54,14 @@ def test_one_fenced_database_does_not_block_the_others(sites, capsys, force, pro
     assert set(sites.promote(force)["databases"]) == promoted
     assert "the database a is left out" in capsys.readouterr().err
     assert all(sites.new[name].read_point() == sites.old[name].read_point() for name in promoted)
-    assert {name for name in NAMES if set_site_role(sites.new[name]).lineage.whole} == {"1", "b"}
+    assert {name for name in NAMES if get_site_role(sites.new[name]).lineage.whole} == {"1", "b"}
 
 
 def test_a_rival_promotion_of_the_whole_site_blocks_all_databases(sites):
     sites.fence("1")
     with pytest.raises(CommandError, match="Nothing was fenced"):
         sites.promote(force=False)
-    assert not set_site_role(sites.old["b"]).stopped
+    assert not get_site_role(sites.old["b"]).stopped
 
 
 def test_a_replica_is_paired_by_an_epoch(sites):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, list_subscriptions, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage import transaction_reader
 from raftstorage.client.storage.tpc import NEW_ROOT
@@ -71,7 +71,7 @@ def test_pack_is_replicated_without_a_later_transaction(
     storage.pack(None, None)
     assert len(records(tmp_path / "here")) == 4
     follower.catch_up()
-    assert set_site_role(secondary).packs > 0
+    assert get_site_role(secondary).packs > 0
     assert records(tmp_path / "here") == records(tmp_path / "site")
 
 
@@ -134,7 +134,7 @@ def test_a_database_that_was_packed_before(
     site, secondary = opened("site"), opened("here")
     follower = Replicator(site, secondary, "there:1")
     follower.begin()
-    assert follower.catch_up(refresh=True) == serial == set_site_role(secondary).whole_from
+    assert follower.catch_up(refresh=True) == serial == get_site_role(secondary).whole_from
     assert records(tmp_path / "here") == records(tmp_path / "site")
 
 

@@ -15,7 +15,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.connect import normalize_site
@@ -81,7 +81,7 @@ def test_a_bucket_with_blobs_and_a_pack(
     site.back_up()
     assert follower.catch_up(refresh=True) == last
     assert site.are_equal()
-    assert set_site_role(site.secondary).complete / 1000 >= tid_to_seconds(last) - 0.001
+    assert get_site_role(site.secondary).complete / 1000 >= tid_to_seconds(last) - 0.001
     progress = Call("pack_progress", pb.PackProgress())
     wait_for(lambda: site.secondary.read(progress).pack.phase == "done", "the pack to finish")
     with open_database(f"embedded:{tmp_path}/here", blob_dir=str(tmp_path / "others")) as db:
@@ -150,7 +150,7 @@ def test_source_switches_from_nodes_to_backup_and_back(
     live.begin()
     live.catch_up(refresh=True)
     assert site.are_equal()
-    assert set_site_role(site.secondary).lineage.without_ids == without_id
+    assert get_site_role(site.secondary).lineage.without_ids == without_id
 
 
 def test_missing_backup_and_backup_of_another_database(site: BackedUpSite, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.admin import get_site_role, set_site_role
 from raftstorage.node.service import subscriptions
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.proto import storage_pb2 as pb
@@ -56,10 +56,10 @@ def test_the_neighbour_is_neither_copied_nor_fenced(host, monkeypatch, is_record
     set_site_role(host.a, pb.Stand(open=pb.Open(takeover=os.urandom(16))))
     assert "Nothing was changed" in host.promote(host.a.location).stderr
     assert host.promote(host.a.location, "--force", "--gone").returncode == 0
-    assert host.a.read_point() == Z64 and not set_site_role(host.b).stopped
+    assert host.a.read_point() == Z64 and not get_site_role(host.b).stopped
 
 
 def test_the_operator_can_name_the_location(host):
     host.store()
     assert host.promote(host.a.location, "--site", host.b.location).returncode == 0
-    assert host.a.read_point() == host.b.read_point() and set_site_role(host.b).stopped
+    assert host.a.read_point() == host.b.read_point() and get_site_role(host.b).stopped
