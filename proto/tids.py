@@ -32,6 +32,9 @@ NOW_TOLERANCE_SECONDS = 5.0
 
 #: The highest tid, and the first year that a tid cannot represent.
 MAX_TID, END_YEAR = b"\xff" * 8, 9900
+#: Later than every transaction, so a load before this tid returns the current revision. It equals ZODB's `maxtid`.
+#: Unlike MAX_TID, it has a successor and fits a signed 64-bit integer.
+AFTER_ALL_TIDS = b"\x7f" + b"\xff" * 7
 #: Describes the accepted time formats, for the help text of every option that takes a time.
 TIME_FORMAT_HELP = (
     "a date with an optional time, in UTC unless a time zone is given (2026-11-25, "

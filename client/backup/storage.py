@@ -19,7 +19,7 @@ from urllib.parse import unquote
 import zope.interface
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import BACKUP_PREFIX
-from raftstorage.proto.tids import Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
 
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
@@ -30,8 +30,6 @@ from .stores import BackupError, Missing
 
 log = logging.getLogger(__name__)
 
-#: Greater than every real tid.
-_MAX_TID = b"\x7f" + b"\xff" * 7
 SCHEME = BACKUP_PREFIX
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -176,7 +174,7 @@ class BackupStorage:
         with self._lock:
             found = self._find(oid, tid)
             if found is None:
-                if self._find(oid, _MAX_TID) is None:
+                if self._find(oid, AFTER_ALL_TIDS) is None:
                     raise POSException.POSKeyError(oid)
                 return None
             segment, entry = found
@@ -192,7 +190,7 @@ class BackupStorage:
 
     def _next_tid(self, oid: bytes, tid: bytes) -> bytes | None:
         """Return the tid of the object's next revision after `tid`, or None if there is none."""
-        newest = self._find(oid, _MAX_TID)
+        newest = self._find(oid, AFTER_ALL_TIDS)
         if newest is None or newest[1].tid <= tid:
             return None
         following = newest[1].tid
@@ -204,7 +202,7 @@ class BackupStorage:
 
     def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
         """Return an object's latest record and its tid. Raises POSKeyError if the object does not exist."""
-        found = self.loadBefore(oid, _MAX_TID)
+        found = self.loadBefore(oid, AFTER_ALL_TIDS)
         if found is None:
             raise POSException.POSKeyError(oid)
         return found[:2]
@@ -271,7 +269,7 @@ class BackupStorage:
             POSKeyError: The object is not in the backup.
         """
         found: list[pb.Revision] = []
-        before = _MAX_TID
+        before = AFTER_ALL_TIDS
         with self._lock:
             while len(found) < size and (latest := self._find(oid, before)) is not None:
                 segment, entry = latest
@@ -329,7 +327,7 @@ class BackupStorage:
         Yields:
             Each transaction, as an iterable of its records.
         """
-        begin, end = start or Z64, min(stop or _MAX_TID, self._point)
+        begin, end = start or Z64, min(stop or AFTER_ALL_TIDS, self._point)
         for part in self._parts:
             if part.last < begin or part.after >= end:
                 continue

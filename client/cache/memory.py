@@ -22,7 +22,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, KeysView, Sequence
 from typing import NamedTuple
 
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import MAX_TID, Z64
 from raftstorage.proto.util.threads import shared_lock
 
 DEFAULT_BYTES = 64 << 20
@@ -37,7 +37,6 @@ _MAX_RECORD_DIVISOR = 8
 _SMALL_QUEUE_DIVISOR = 10  # 10% of the cache is for records that were used only once
 _PREFETCH_QUEUE_DIVISOR = 20  # 5% of the cache is for prefetched records that have not been used yet
 _MAX_USES = 3
-_MAX_TID = b"\xff" * 8
 
 
 class Revision(NamedTuple):
@@ -147,7 +146,7 @@ class RecordCache:
             OrderedDict()
         )  # oid -> tid of its latest change, in tid order
         self._invalidated_through = self._tracked_after = Z64
-        self._rolled_back = _MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
+        self._rolled_back = MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
         # The oids to write at the next save. None if all must be written, or if there is no cache file.
         self._dirty: set[bytes] | None = None
         self._hits = self._evictions = 0
@@ -185,7 +184,7 @@ class RecordCache:
         Must be called in tid order, and before any snapshot that includes `tid` is read.
         """
         with self._lock:
-            if self._tracked_after == _MAX_TID:
+            if self._tracked_after == MAX_TID:
                 self._tracked_after = tid
             entries, changed = self._entries, self._recent_changes
             for oid in oids:
@@ -333,7 +332,7 @@ class RecordCache:
         Clears the cache, and stops trusting earlier responses that report a revision as current.
         """
         with self._lock:
-            self._tracked_after = _MAX_TID
+            self._tracked_after = MAX_TID
         self.clear()  # clear last, so that a concurrent `store` is either rejected or cleared
 
     def clear(self) -> None:

@@ -32,15 +32,13 @@ from raftstorage.client.storage.undo import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
-from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, timestamp_tid
 
 from ..storage.errors import OpenedBeforeFork
 from ..storage.tpc import build_header
 from ..storage.undo import Undo
 from ..zodb import ConflictResolvingStorage, POSException, blob, interfaces
 
-#: An upper bound for all tids.
-MAX_TID = b"\x7f" + b"\xff" * 7
 _storage_numbers = itertools.count(1)
 
 
@@ -366,7 +364,7 @@ class MemoryStorage(ConflictResolvingStorage):
         Raises:
             POSKeyError: The object does not exist or was deleted.
         """
-        found = self.loadBefore(oid, MAX_TID)
+        found = self.loadBefore(oid, AFTER_ALL_TIDS)
         assert found is not None  # noqa: S101
         return found[:2]
 
@@ -440,7 +438,7 @@ class MemoryStorage(ConflictResolvingStorage):
             An iterator over the transactions, oldest first.
         """
         with self._lock:
-            found = self.revisions.transactions_between(start or Z64, stop or MAX_TID)
+            found = self.revisions.transactions_between(start or Z64, stop or AFTER_ALL_TIDS)
         return (CommittedTransaction(each.to_message()) for each in found)
 
     def supportsUndo(self) -> bool:  # noqa: N802
@@ -488,7 +486,7 @@ class MemoryStorage(ConflictResolvingStorage):
         with self._lock:
             heads = [
                 each.header
-                for each in self.revisions.transactions_between(next_tid(self.revisions.last_pack), MAX_TID)
+                for each in self.revisions.transactions_between(next_tid(self.revisions.last_pack), AFTER_ALL_TIDS)
             ]
         return (describe(head) for head in reversed(heads) if head.status in (b"", b" "))
 

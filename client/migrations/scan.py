@@ -10,14 +10,11 @@ from typing import Any
 
 from raftstorage.client.objects.record_kinds import is_collection_record, resolve_class
 from raftstorage.proto.records import RecordClass, record_class
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid
 
 from ..objects.classes import ClassResolver
 from ..storage.features import StorageFeatures
 from ..zodb import Broken, POSException
-
-#: An upper bound for all tids.
-MAX_TID = b"\x7f" + b"\xff" * 7
 
 
 def iter_records(storage: Any, start: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -58,7 +55,7 @@ def _iter_from_transactions(storage: Any, start: bytes) -> Iterator[tuple[bytes,
     for oid in sorted({record.oid for transaction in storage.iterator() for record in transaction}):
         if oid >= start:
             with suppress(KeyError):  # the object was deleted
-                yield oid, storage.loadBefore(oid, MAX_TID)[0]
+                yield oid, storage.loadBefore(oid, AFTER_ALL_TIDS)[0]
 
 
 class ClassFilter:

@@ -23,6 +23,7 @@ from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.storage.multidb import ADVICE, is_same_location
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
+    MAX_TID,
     Z64,
     check_time_resolvable,
     days_before,
@@ -177,7 +178,7 @@ class Database:
                 # Another process created the root first, or the root was removed.
                 except POSException.ConflictError as error:
                     manager.abort()
-                    found = error.serials[0] if error.serials else b"\xff" * 8
+                    found = error.serials[0] if error.serials else MAX_TID
                     if found == earlier:
                         raise
                     earlier = found

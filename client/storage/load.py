@@ -8,7 +8,7 @@ from itertools import islice
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64, next_tid, previous_tid
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, previous_tid
 
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
@@ -18,8 +18,6 @@ from .guards import check_load_snapshot, veto_zodb_commit
 from .readahead import ReadAhead
 from .snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
 from .warm_start import WarmStart
-
-MAX_TID = b"\x7f" + b"\xff" * 7
 
 #: `previous_tid`, memoized because all loads of a transaction use the same tid.
 _preceding = lru_cache(128)(previous_tid)
@@ -182,7 +180,7 @@ class Loader:
 
     def load_at(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:
         """Return an object's state as of a transaction, as proposed in ZODB#323."""
-        before = next_tid(min(at, MAX_TID))
+        before = next_tid(min(at, AFTER_ALL_TIDS))
         try:
             found = self.load_before(oid, before)
         except PackedAway:
@@ -199,7 +197,7 @@ class Loader:
     def _raise_if_deleted(self, oid: bytes) -> None:
         """Raise PackedAway if an object whose requested revision was removed by a pack has also been deleted."""
         last = self.cluster.invalidations.last
-        call = Call("load_before", pb.LoadBefore(oid=oid, before=MAX_TID, at_least=last))
+        call = Call("load_before", pb.LoadBefore(oid=oid, before=AFTER_ALL_TIDS, at_least=last))
         try:
             with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT}):
                 self.cluster.read(call, last)

@@ -25,7 +25,7 @@ from raftstorage.client.cluster.gc_marker import resolve_mark_conflict
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64
 from raftstorage.proto.transport.channels import UNIX_PREFIX
 from raftstorage.proto.transport.tls import TlsFiles, client_access
 
@@ -48,7 +48,7 @@ from .lifecycle import (
     register_detach_after_fork,
     take_deferred_attributes,
 )
-from .load import MAX_TID, Loader
+from .load import Loader
 from .multidb import LIST_REFERENCE_OPCODES, make_sort_key, mark_referenced_databases
 from .notifier import Notifier
 from .oids import OidAllocator
@@ -523,7 +523,7 @@ class ClientStorage(ConflictResolvingStorage):
         Raises:
             POSKeyError: The object does not exist.
         """
-        found = self.loadBefore(oid, MAX_TID)
+        found = self.loadBefore(oid, AFTER_ALL_TIDS)
         if found is None:
             raise POSException.POSKeyError(oid)
         return found[:2]

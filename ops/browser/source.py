@@ -24,9 +24,9 @@ from raftstorage.client.objects.opening import MEMORY_LOCATION, open_storage
 from raftstorage.client.objects.record_kinds import is_index_record
 from raftstorage.client.storage.features import StorageFeatures
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.inspection.log import MAX_TID, TransactionFilter, latest_transactions, revisions_of
+from raftstorage.ops.inspection.log import TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
 #: Limits of the cache of parsed records: their number, and their total pickled size. A parsed record takes about
 #: ten times as much memory as its pickle. The most recent record is always cached.

@@ -13,10 +13,10 @@ from typing import Any
 
 from flask import abort, render_template, request, send_file, url_for
 from raftstorage.client.objects.change_feed import ReachabilityGraph
-from raftstorage.ops.inspection.log import MAX_TID, decode_extension
+from raftstorage.ops.inspection.log import decode_extension
 from raftstorage.ops.inspection.log import decode_text as decoded
 from raftstorage.ops.inspection.pickle_reader import Reference
-from raftstorage.proto.tids import Z64, parse_oid, parse_point_in_time, parse_tid, previous_tid
+from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_point_in_time, parse_tid, previous_tid
 
 from .btrees import MAX_COUNTED_LEAVES, Size, children_of, extract_contents, is_collection
 from .diff import NOTHING, Change, diff_records, diff_text

@@ -14,14 +14,13 @@ from raftstorage.client.cluster import Call
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64, format_tid_time, next_tid
+from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid
 
 from .pickle_reader import load_plain
 
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage
 
-MAX_TID = b"\xff" * 8
 PAGE_SIZE = 500
 MAX_REVISIONS = 10_000
 #: To report a transaction's size, at most this many of its records, or this many bytes, are read.

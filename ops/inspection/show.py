@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.ops.errors import CommandError
-from raftstorage.proto.tids import format_tid_time, next_tid, parse_oid, parse_tid
+from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
@@ -15,8 +15,6 @@ from .pickle_reader import summarize
 
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage
-
-MAX_TID = b"\x7f" + b"\xff" * 7
 
 
 def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revisions: int = 20) -> dict[str, Any]:
@@ -42,7 +40,7 @@ def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revi
 
 def _describe_object(storage: ClientStorage, oid: bytes, at: bytes | None, revisions: int) -> dict[str, Any]:
     history = revisions_of(storage, oid, revisions)
-    before = MAX_TID if at is None or at > MAX_TID else next_tid(at)
+    before = AFTER_ALL_TIDS if at is None or at > AFTER_ALL_TIDS else next_tid(at)
     shown: dict[str, Any] = {"oid": oid.hex()}
     try:
         record = storage.loadBefore(oid, before)

@@ -13,6 +13,7 @@ from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.undo import UndoError
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.tids import AFTER_ALL_TIDS
 from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError
@@ -24,7 +25,6 @@ from .pickle_reader import summarize
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage
 
-MAX_TID = b"\x7f" + b"\xff" * 7
 #: The text output lists at most this many objects.
 MAX_LISTED_OBJECTS = 20
 #: An UndoError that contains this text is a conflict that `--resolve` might resolve.
@@ -143,7 +143,7 @@ def _undo_part(
 def _describe_changes(storage: ClientStorage, undone: Mapping[bytes, bytes]) -> list[Change]:
     found = []
     for oid, tid in undone.items():
-        earlier, current = _load_before(storage, oid, tid), _load_before(storage, oid, MAX_TID)
+        earlier, current = _load_before(storage, oid, tid), _load_before(storage, oid, AFTER_ALL_TIDS)
         effect = "removed" if earlier is None else "restored" if current is None else "changed"
         data = current if earlier is None else earlier
         found.append(Change(oid, effect, "?" if data is None else summarize(data).class_name))

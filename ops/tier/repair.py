@@ -19,11 +19,9 @@ from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload
 from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.stores.interface import Archived, Store
-from raftstorage.proto.tids import next_tid
+from raftstorage.proto.tids import MAX_TID, next_tid
 
 log = logging.getLogger(__name__)
-
-_AFTER_ALL_TIDS = b"\xff" * 8
 
 
 def find_backups(backups: BackupSet, database: Cluster, serials: Sequence[bytes]) -> list[Archive]:
@@ -85,7 +83,7 @@ def _find_copies(archive: Archive, blob: OffloadedBlob) -> Iterator[BlobInfo]:
     oid, serial = blob.key.oid, blob.key.serial
     for is_exact in (True, False):
         for part in archive.manifest.parts:
-            before = next_tid(serial) if is_exact else _AFTER_ALL_TIDS
+            before = next_tid(serial) if is_exact else MAX_TID
             try:
                 segment = archive.segment(part)
                 while part.blobs and (entry := segment.find(oid, before)) is not None:

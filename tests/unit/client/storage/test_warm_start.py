@@ -9,7 +9,6 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage import warm_start
-from raftstorage.client.storage.load import MAX_TID
 from raftstorage.ops.admin.pack_preview import preview_pack
 from raftstorage.ops.browser.source import open_read_only
 from raftstorage.ops.commands import revert
@@ -18,6 +17,7 @@ from raftstorage.ops.drills.writer import open_storage
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint
 from raftstorage.proto import MAX_SIBLINGS, MAX_WARM_OIDS
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from tests.unit.node.databases import Hosting, start_nodes, write
 
@@ -162,9 +162,9 @@ def test_missing_objects_and_full_responses_do_not_end_the_warm_up(nodes, hostin
 def test_siblings_are_limited_in_size(hosting, connect):
     first, *others = create(hosting, 10, size=50_000)
     storage = connect()
-    record = storage.cluster.load(first, MAX_TID, storage.lastTransaction(), None, [b"\xff" * 8, *others])
+    record = storage.cluster.load(first, AFTER_ALL_TIDS, storage.lastTransaction(), None, [b"\xff" * 8, *others])
     assert record.siblings.oids == others[:2]
-    assert storage.cluster.load(first, MAX_TID, storage.lastTransaction(), None, [b"\xff" * 8]).HasField(
+    assert storage.cluster.load(first, AFTER_ALL_TIDS, storage.lastTransaction(), None, [b"\xff" * 8]).HasField(
         "siblings"
     )
 
@@ -174,7 +174,8 @@ def test_malformed_requests_are_refused(connect):
     calls = [Call("report_loads", pb.ReportLoads(oids=bytes(size))) for size in (7, 8 * MAX_WARM_OIDS + 8)]
     wrong_siblings = ([b"short"], [bytes(8)] * (MAX_SIBLINGS + 1))
     calls += [
-        Call("load_before", pb.LoadBefore(oid=bytes(8), before=MAX_TID, siblings=each)) for each in wrong_siblings
+        Call("load_before", pb.LoadBefore(oid=bytes(8), before=AFTER_ALL_TIDS, siblings=each))
+        for each in wrong_siblings
     ]
     for call in calls:
         with pytest.raises(RequestRefused, match="at most"):
