@@ -2,7 +2,10 @@
 
 It holds what the two sides must agree on: the `.proto` files and the code generated from them, protocol versions,
 feature levels and limits (defined here), the formats of tids and records, and access roles. `transport` carries
-the messages over gRPC. Shared helpers that know nothing about the protocol belong in `util`.
+the messages over gRPC.
+
+It is also the home of other code that nodes, clients and commands share: `stores` accesses directories and object
+stores, `node_flags` and `node_settings` declare and read a node's options, and `util` has general helpers.
 """
 
 #: The release number, for display. A test checks that pyproject.toml, the chart and the image agree with it.
