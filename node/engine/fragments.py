@@ -18,7 +18,6 @@ read that finds a record written by a fragment must check whether the record is 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from raftstorage.node.engine.types import MAX_CONFLICTS, Conflict
@@ -29,38 +28,6 @@ from raftstorage.proto import storage_pb2 as pb
 MAX_FRAGMENT_BYTES = 256 << 10
 #: Maximum number of records and read checks in a fragment, so that applying it takes only a few milliseconds.
 MAX_FRAGMENT_ITEMS = 500
-
-
-def split_transaction(
-    transaction: pb.Transaction, max_bytes: int = MAX_FRAGMENT_BYTES, max_items: int = MAX_FRAGMENT_ITEMS
-) -> Iterator[pb.Transaction]:
-    """Split the records and read checks of `transaction` into fragments, in order. Metadata is not included.
-
-    A record with more than `max_bytes` of data is split across fragments. In the log, the fragments must be
-    followed by a CommitCommand that carries the metadata.
-    """
-    piece, size = pb.Transaction(), 0
-    for record in transaction.records:
-        data = record.data
-        for at in range(0, max(1, len(data)), max_bytes):
-            part = data[at : at + max_bytes]
-            if piece.records and (size + len(part) > max_bytes or len(piece.records) >= max_items):
-                yield piece
-                piece, size = pb.Transaction(), 0
-            added = piece.records.add(oid=record.oid, data=part, more=at + max_bytes < len(data) or record.more)
-            if at == 0:
-                added.base_serial, added.data_tid = record.base_serial, record.data_tid
-                added.no_data = record.no_data
-            if record.HasField("blob") and not added.more:
-                added.blob.CopyFrom(record.blob)
-            size += len(part) + 40
-    for check in transaction.checks:
-        if len(piece.records) + len(piece.checks) >= max_items:
-            yield piece
-            piece = pb.Transaction()
-        piece.checks.append(check)
-    if piece.records or piece.checks:
-        yield piece
 
 
 @dataclass

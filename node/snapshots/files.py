@@ -166,17 +166,6 @@ class ThreadWorker:
         await asyncio.to_thread(self._threads.shutdown)
 
 
-class InlineWorker:
-    """A `Worker` that runs functions inline, for an event loop that has nothing else to do."""
-
-    async def run(self, work: Callable[[], T]) -> T:
-        """Run `work()` in the calling thread."""
-        return work()
-
-    async def close(self) -> None:
-        """Do nothing, because there are no threads to stop."""
-
-
 @asynccontextmanager
 async def open_descriptor(worker: Worker, files: SnapshotFiles, opener: Callable[[], int]) -> AsyncIterator[int]:
     """Open a file by running `opener` in the worker, and close it on exit, even after a cancellation."""

@@ -124,15 +124,6 @@ def slopes(points: Sequence[Point]) -> Iterator[float]:
             yield (other - value) / (later - at)
 
 
-def theil_sen(points: Sequence[Point]) -> float:
-    """Return the median of all pairwise slopes, per second, or 0.0 for fewer than two points.
-
-    The estimate tolerates outliers in almost a third of the points.
-    """
-    found = list(slopes(points))
-    return statistics.median(found) if found else 0.0
-
-
 def second_half(points: Sequence[Point]) -> list[Point]:
     if not points:
         return []

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 from raftstorage.node.engine import schema
-from raftstorage.node.engine.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS, split_transaction
+from raftstorage.node.engine.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS
 from raftstorage.node.engine.reader import MAX_CHANGED_BYTES, MAX_HISTORY_BYTES, MAX_HISTORY_ITEMS, MAX_PAGE_ITEMS
 from raftstorage.node.engine.types import Z64, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import StoreEngine
+from tests.support.fragments import split_into_fragments
 from tests.unit.node.engine.commands import change, entry, everything, feed, in_fragments, p64
 from tests.unit.node.engine.counting_store import CountingStore
 
@@ -27,7 +28,7 @@ def test_each_entry_of_a_large_transaction_does_bounded_work() -> None:
     large = change(*range(20_000), size=250, checks=tuple(range(30_000, 33_000)))
     for oid in range(20_000, 20_004):
         large.records.add(oid=p64(oid), data=bytes(2 << 20))
-    commands = in_fragments(A, 10, *split_transaction(large), pb.Transaction())
+    commands = in_fragments(A, 10, *split_into_fragments(large), pb.Transaction())
     assert len(commands) > 60
     for number, command in enumerate(commands, 1):
         assert len(command) < MAX_FRAGMENT_BYTES + 100 * MAX_FRAGMENT_ITEMS
@@ -41,7 +42,7 @@ def test_each_entry_of_a_large_transaction_does_bounded_work() -> None:
     assert (lookups, changed < 10, size < 1000) == (1, True, True), "the last entry must not touch any record"
     for record in large.records:
         record.base_serial = p64(10)
-    feed(engine, *in_fragments(B, 20, *split_transaction(large), pb.Transaction())[:-1])
+    feed(engine, *in_fragments(B, 20, *split_into_fragments(large), pb.Transaction())[:-1])
     feed(engine, b"")
     entries = 0
     while engine.state.orphaned:
@@ -61,7 +62,7 @@ def test_later_pages_of_a_large_transaction_cost_no_more() -> None:
     large.records[5000].data = bytes(300_000)
     feed(
         engine,
-        *in_fragments(A, 10, *split_transaction(large), change(10_000)),
+        *in_fragments(A, 10, *split_into_fragments(large), change(10_000)),
         *in_fragments(B, 20, change(1, base=10)),
     )
     at: ScanPosition | None = ScanPosition(Z64)
@@ -117,7 +118,7 @@ def test_changed_since_is_paged() -> None:
     engine, store = counting()
     for tid in range(1, 31):
         feed(engine, *in_fragments(p64(tid) * 2, tid, change(*range(tid * 10_000, tid * 10_000 + 5000))))
-    feed(engine, *in_fragments(A, 40, *split_transaction(change(*range(900_000, 905_000))), pb.Transaction()))
+    feed(engine, *in_fragments(A, 40, *split_into_fragments(change(*range(900_000, 905_000))), pb.Transaction()))
     seen: list[bytes] = []
     after, calls = Z64, 0
     while after < engine.last_tid:

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 from raftstorage.node.engine import apply, schema
 from raftstorage.node.engine.chunk_store import ChunkStore
-from raftstorage.node.engine.fragments import split_transaction
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import read_record_header, read_transaction_header, seal
 from raftstorage.node.engine.types import MAX_CONFLICTS, ApplyResult, EngineError
@@ -25,6 +24,7 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.support.fragments import split_into_fragments
 from tests.support.fuzzing import explore
 from tests.unit.node.engine.blob_model import CHUNK, UPLOADS, blob_commands
 from tests.unit.node.engine.commands import allocate, change, entry, feed, in_fragments, p64, run
@@ -360,7 +360,7 @@ def test_split_transaction_round_trips() -> None:
     whole = change(*range(40), checks=(1, 2, 3), size=30)
     whole.records[7].data = bytes(5000)
     whole.records[39].data = bytes(1001)
-    pieces = list(split_transaction(whole, max_bytes=500, max_items=6))
+    pieces = list(split_into_fragments(whole, max_bytes=500, max_items=6))
     assert max(each.ByteSize() for each in pieces) < 1000
     assert max(len(each.records) + len(each.checks) for each in pieces) <= 6
     engine = MemoryEngine()

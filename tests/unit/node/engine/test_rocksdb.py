@@ -16,7 +16,6 @@ from unittest import mock
 import google_crc32c
 import pytest
 from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.fragments import split_transaction
 from raftstorage.node.engine.kv import FAMILIES, KeyValueStore, MemoryStore
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import FORMAT
@@ -25,6 +24,7 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.support.fragments import split_into_fragments
 from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 
@@ -119,7 +119,7 @@ def test_checkpoint_does_not_sync_its_files(tmp_path: Path, monkeypatch: pytest.
 def test_unflushed_bytes_are_reported(tmp_path: Path) -> None:
     engine = RocksEngine(tmp_path / "db")
     empty = engine.unflushed_bytes()
-    feed(engine, *in_fragments(b"L" * 16, 10, *split_transaction(change(*range(1, 9), size=1 << 20))))
+    feed(engine, *in_fragments(b"L" * 16, 10, *split_into_fragments(change(*range(1, 9), size=1 << 20))))
     assert engine.unflushed_bytes() - empty > 8 << 20
     engine.flush()
     assert engine.unflushed_bytes() <= empty + (1 << 20)

@@ -21,11 +21,12 @@ from raftstorage.node.raft.types import FetchSnapshot
 from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.snapshots import SnapshotInstaller
 from raftstorage.node.snapshots import FetchedSnapshot, SnapshotRefused, SnapshotTooLarge, SnapshotUnavailable
-from raftstorage.node.snapshots.files import InlineWorker, SystemSnapshotFiles
+from raftstorage.node.snapshots.files import SystemSnapshotFiles
 from raftstorage.node.snapshots.types import NullSnapshotObserver
 from raftstorage.ops.local import free_ports
 
 from tests.support.engines import MemoryEngine
+from tests.support.inline_worker import InlineWorker
 from tests.unit.node.helpers import fatal, status
 from tests.unit.node.replica.driver_cluster import COMMAND, run, until
 

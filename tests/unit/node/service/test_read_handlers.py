@@ -8,13 +8,13 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from raftstorage.node.engine.fragments import split_transaction
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.service import read_handlers
 from raftstorage.node.service.reads import ReadScheduler
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine
+from tests.support.fragments import split_into_fragments
 from tests.unit.node.engine.commands import change, everything, feed, in_fragments, p64
 from tests.unit.node.service.harness import run, world
 
@@ -25,7 +25,8 @@ def filled() -> MemoryEngine:
     for tid in range(1, 1300):
         feed(engine, *in_fragments(p64(tid) * 2, tid, change(1, base=tid - 1)))
     feed(
-        engine, *in_fragments(b"L" * 16, 2000, *split_transaction(change(*range(100, 5000), size=400)), change(7))
+        engine,
+        *in_fragments(b"L" * 16, 2000, *split_into_fragments(change(*range(100, 5000), size=400)), change(7)),
     )
     for tid in range(2001, 2010):
         feed(engine, *in_fragments(p64(tid) * 2, tid, change(1, base=1299 if tid == 2001 else tid - 1)))
@@ -126,7 +127,7 @@ def with_a_large_record() -> tuple[MemoryEngine, bytes]:
     engine = MemoryEngine()
     large = change(1)
     large.records[0].data = data = bytes(range(256)) * (5 << 12)
-    feed(engine, *in_fragments(b"L" * 16, 10, *split_transaction(large)))
+    feed(engine, *in_fragments(b"L" * 16, 10, *split_into_fragments(large)))
     feed(engine, *in_fragments(b"S" * 16, 20, change(1, base=10)))
     return engine, data
 

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 import google_crc32c
 from raftstorage.node.snapshots import FetchedSnapshot, FetchOptions, SnapshotFetcher, SourceFailed
-from raftstorage.node.snapshots.files import InlineWorker
 from raftstorage.node.snapshots.types import FORMAT, NullSnapshotObserver
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import ModelDisk
+from tests.support.inline_worker import InlineWorker
 
 T = TypeVar("T")
 

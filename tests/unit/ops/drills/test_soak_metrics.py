@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable
+import statistics
+from collections.abc import Callable, Sequence
 
 import pytest
 from raftstorage.ops.drills.soak_metrics import (
@@ -16,10 +17,18 @@ from raftstorage.ops.drills.soak_metrics import (
     evaluate_drift,
     second_half,
     slopes,
-    theil_sen,
 )
 
 MIB = float(1 << 20)
+
+
+def theil_sen(points: Sequence[Point]) -> float:
+    """Return the median of all pairwise slopes, per second, or 0.0 for fewer than two points.
+
+    The estimate tolerates outliers in almost a third of the points.
+    """
+    found = list(slopes(points))
+    return statistics.median(found) if found else 0.0
 
 
 def series(value: Callable[[float], float], seconds: int = 1800, start: int = 0) -> list[Point]:
