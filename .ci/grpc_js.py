@@ -1,12 +1,12 @@
-"""Gets gRPC's client for JavaScript from npm's registry.
+"""Downloads gRPC's JavaScript client with npm, and prints the directory that contains its node_modules.
 
     python .ci/grpc_js.py [FOLDER]
 
-prints the folder whose node_modules has it, and which is kept for the next run (default: .cache/grpc-js in the
-checkout). Ends with status 75 when this machine has no npm, or the registry cannot be reached.
+The download is cached in FOLDER (default: .cache/grpc-js). Exits with status 75 if npm is missing or the download
+fails, so that tests can be skipped.
 """
 
-# ruff: noqa: T201 - a script: printing is its answer
+# ruff: noqa: T201 - this script prints its result
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PINNED = ("@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Prints the folder with gRPC's client for JavaScript.")
+    parser = argparse.ArgumentParser(description="Print the folder with gRPC's client for JavaScript.")
     parser.add_argument(
         "folder", nargs="?", type=Path, default=Path(__file__).parent.parent / ".cache" / "grpc-js"
     )

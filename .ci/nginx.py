@@ -1,12 +1,12 @@
-"""Gets nginx without installing it: that would start it on port 80.
+"""Print the path of nginx, after unpacking Debian's package if nginx is not installed.
 
     python .ci/nginx.py [FOLDER]
 
-prints the executable's path: of the one that is installed, or of Debian's package, which FOLDER (default:
-.cache/nginx in the checkout) keeps for the next run. Ends with status 75 when that cannot be downloaded.
+Installing the package would start a server on port 80, so it is unpacked into FOLDER (default: .cache/nginx).
+Exits with status 75 if the download fails, so that tests can be skipped.
 """
 
-# ruff: noqa: T201 - a script: printing is its answer
+# ruff: noqa: T201 - this script prints its result
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ EXECUTABLE = "usr/sbin/nginx"
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description="Prints the path of nginx.")
+    parser = argparse.ArgumentParser(description="Print the path of nginx.")
     parser.add_argument("folder", nargs="?", type=Path, default=Path(__file__).parent.parent / ".cache" / "nginx")
     folder: Path = parser.parse_args().folder
     installed = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")

@@ -1,13 +1,12 @@
-"""Gets `prometheus` and `promtool` from the distribution's package, without installing it: that starts a server.
+"""Print the directory of `prometheus` and `promtool`, after unpacking Debian's package if they are not on PATH.
 
     python .ci/prometheus.py [FOLDER]
 
-prints the folder that has both. They are those on the PATH if there are any; else FOLDER (default:
-.cache/prometheus in the checkout) keeps them for the next run. Ends with status 75 when there is no package to be
-had, so that a caller can tell "no network" from "broken".
+Installing the package would start a server, so it is unpacked into FOLDER (default: .cache/prometheus). Exits with
+status 75 if the download fails, so that tests can be skipped.
 """
 
-# ruff: noqa: T201 - a script: printing is its answer
+# ruff: noqa: T201 - this script prints its result
 
 from __future__ import annotations
 
@@ -22,11 +21,11 @@ EX_TEMPFAIL = 75
 
 
 class DownloadFailed(Exception):
-    """There is no apt, or it does not find the package."""
+    """apt is missing, or cannot download the package."""
 
 
 def prometheus(folder: Path) -> Path:
-    """Returns where both programs are, downloading them first if need be. Raises DownloadFailed."""
+    """Return the directory of both programs, downloading them if needed. Raises DownloadFailed if that fails."""
     installed = [shutil.which(program) for program in PROGRAMS]
     if all(installed):
         return Path(str(installed[0])).parent
