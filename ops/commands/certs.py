@@ -239,7 +239,14 @@ def withdraw(
     0.2.0 kept no record of renewals: to be sure about the certificates that it replaced, rotate the CA.
     """
     ca = _open_authority(directory)
-    if number.isdecimal():
+    is_certificate = number in ca.issued()
+    if is_certificate and number in map(str, ca.authorities()):
+        raise ValueError(
+            f"cannot withdraw {number}: it names both a CA and a certificate. Write authority/{number} for the "
+            f"CA, or ./{number} for the certificate"
+        )
+    if not is_certificate and number.removeprefix("authority/").isdecimal():
+        number = number.removeprefix("authority/")
         ca.remove_authority(int(number))
         text = (
             f"removed authority {number} from every TLS directory in {directory}: deploy these directories, "
@@ -247,7 +254,8 @@ def withdraw(
         )
         print_result(text, {"removed_authority": int(number)}, as_json)
         return
-    earlier = ca.revoke(number) - 1
+    name = number.removeprefix("./")
+    earlier = ca.revoke(name) - 1
     others = f", with {format_count(earlier, 'earlier certificate')}" if earlier else ""
-    text = f"{number} is revoked{others}: copy ca.crl from each node's TLS directory in {directory} to that node"
-    print_result(text, {"revoked": number}, as_json)
+    text = f"{name} is revoked{others}: copy ca.crl from each node's TLS directory in {directory} to that node"
+    print_result(text, {"revoked": name}, as_json)

@@ -93,3 +93,15 @@ def test_a_role_for_a_named_certificate_is_not_given_to_the_renewed_ones(certs: 
     certs("issue", "shop", "--role", "reader")
     issued = json.loads(certs("issue", "admin", "--role", "operator", "--all", "--json").stdout)["certificates"]
     assert {each["name"]: each["roles"] for each in issued} == {"admin": ["operator"], "shop": ["reader"]}
+
+
+def test_certificate_with_a_numeric_name_can_be_revoked(certs: Certs) -> None:
+    certs("init")
+    certs("init", "--again")
+    certs("issue", "1", "1001", "--role", "writer")
+    assert "1001 is revoked" in certs("withdraw", "1001").stdout
+    ambiguous = certs("withdraw", "1")
+    assert ambiguous.exit_code == 2 and "authority/1" in ambiguous.output and "./1" in ambiguous.output
+    assert "1 is revoked" in certs("withdraw", "./1").stdout
+    certs("issue", "1", "--role", "writer")
+    assert "removed authority 1" in certs("withdraw", "authority/1").stdout
