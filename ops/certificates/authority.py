@@ -2,6 +2,7 @@
 
     DIRECTORY/authority/1/ca.crt, ca.key     a CA; the highest number signs, and all are trusted
     DIRECTORY/authority/1/ca.crl             the CA's revocation list, if it has revoked anything
+    DIRECTORY/authority/1.crl                the revocation list of a CA that was removed
     DIRECTORY/authority/NAME.pem             the earlier certificates of NAME, which stay valid after a renewal
     DIRECTORY/NAME/tls.crt, tls.key, ca.crt  the TLS directory of a node, client or command, plus any ca.crl
 
@@ -226,6 +227,9 @@ class Authority:
                     "first with `certs issue`"
                 )
             parent = self.path / _AUTHORITY
+            # Open connections outlive their CA, so a revoked certificate would otherwise regain its access.
+            if (crl := self._file(number, CRL_FILE)).exists():
+                self._replace_file(parent / f"{number}.crl", crl.read_bytes())
             gone = parent / f".gone-{secrets.token_hex(6)}"
             (parent / str(number)).rename(gone)
             sync_directory(parent)
@@ -309,7 +313,8 @@ class Authority:
         return b"".join(self._file(number, _CERTIFICATE).read_bytes() for number in reversed(self._numbers()))
 
     def _crl_bundle(self) -> bytes:
-        lists = (self._file(number, CRL_FILE) for number in self._numbers())
+        lists = [self._file(number, CRL_FILE) for number in self._numbers()]
+        lists += sorted((self.path / _AUTHORITY).glob("*.crl"))
         return b"".join(each.read_bytes() for each in lists if each.exists())
 
     def _write(self, name: str, pair: CertificateAndKey) -> None:

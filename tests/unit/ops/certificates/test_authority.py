@@ -268,3 +268,14 @@ def test_revoking_a_name_revokes_its_renewed_certificates_of_every_ca(tmp_path: 
     revoked = RevocationList(tmp_path / "node/ca.crl")
     assert all(each in revoked for each in ids)
     assert certificate_id((tmp_path / "node/tls.crt").read_text()) not in revoked
+
+
+def test_certificate_stays_revoked_after_its_ca_is_removed(home: Authority) -> None:
+    """An open connection is not verified against ca.crt again, so only the revocation list refuses its calls."""
+    home.issue("shop", roles=["writer"])
+    leaked = certificate_id((home.path / "shop/tls.crt").read_text())
+    home.revoke("shop")
+    home.create_authority(100, again=True)
+    home.issue("node", roles=["peer"])
+    home.remove_authority(1)
+    assert leaked in RevocationList(home.path / "node/ca.crl")
