@@ -98,9 +98,14 @@ async def _serve(options: NodeOptions, upkeep: UpkeepOptions, versions: Versions
 
 
 def _describe_directory(directory: Path) -> str:
-    state = (
-        "belongs to an existing node" if os.access(directory / "node.json", os.F_OK) else "is new, and has no data"
-    )
+    """Say whether the data directory is new. Raises DirectoryError if it cannot be examined."""
+    try:
+        (directory / "node.json").stat()
+        state = "belongs to an existing node"
+    except FileNotFoundError:
+        state = "is new, and has no data"
+    except OSError as error:
+        raise DirectoryError(f"{directory} cannot be used: {error.strerror}") from error
     return f"the data directory {directory.absolute()} {state}"
 
 
