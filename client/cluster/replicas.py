@@ -32,7 +32,7 @@ from raftstorage.client.routing.retry import Call, Flow, Signal, Step, StreamLos
 from raftstorage.client.routing.sites import Site, is_successor, is_unrelated, preserves_history
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.databases import MAX_NAME_CHARS, is_default_name
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
@@ -377,7 +377,8 @@ class Replicas:
             takes_pages=True,
             takes_gathered=True,
             catches_up=True,
-            database=self.database,
+            # A FallbackName can exceed the size limit of a Hello. The node reads only this much of a name.
+            database=self.database[: MAX_NAME_CHARS + 1],
             allows_fallback=isinstance(self.database, FallbackName),
         )
         hello.MergeFrom(self._client_info)

@@ -14,6 +14,7 @@ from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Random
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import MAX_NAME_CHARS
 from raftstorage.proto.tids import Z64
 
 from .addresses import FallbackName, parse_address
@@ -88,7 +89,7 @@ class SiteWatcher:
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
         hello.cluster_id, hello.history, hello.after_tid, hello.looks_out = "", "", b"", True
-        hello.database = self.other.database
+        hello.database = self.other.database[: MAX_NAME_CHARS + 1]
         hello.allows_fallback = isinstance(self.other.database, FallbackName)
         return hello
 
