@@ -16,7 +16,7 @@ PAGE = DOCS / "concepts/performance.md"
 FIGURE = DOCS / "figures/performance.svg"
 #: A row that `raftstorage bench --markdown` writes: job, clients, RaftStorage's rate, and the other systems'
 #: cells.
-ROW = re.compile(r"^\| (.+?) \| (\d+) \| [\d,]+ ((?:\| [\d,]+ \| [\d.]+ )+)\|$", re.MULTILINE)
+ROW = re.compile(r"^\| (.+?) \| (\d+) \| [\d,]+ ((?:\| [\d,]+ \| \d+\.\d+ )+)\|$", re.MULTILINE)
 #: The other systems, in the order of their columns. Each has a rate and a ratio.
 SYSTEMS = ("ZEO", "RelStorage")
 
