@@ -178,9 +178,9 @@ def test_a_follower_that_has_not_applied_a_creation_does_not_deny_the_database(h
     nodes.call(paused.__enter__)
     try:
         hosting.catalog.create(["late"])
-        with pytest.raises(grpc.RpcError) as caught:
-            hosting.handshake_once(node=follower, database="late")
-        assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+        failure = hosting.handshake_once(node=follower, database="late").failure
+        assert failure.reason == pb.NOT_LEADER
+        assert {member.node_id for member in failure.leader.members} == set(nodes.members)
     finally:
         nodes.call(lambda: paused.__exit__(None, None, None))
     hosting.catalog.create(["later"])

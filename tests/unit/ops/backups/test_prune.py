@@ -353,8 +353,10 @@ def test_the_previous_release_continues_and_reads_a_pruned_backup(tmp_path, monk
         with db.transaction() as connection:
             connection.root["day"] = "saved by the previous release"
         points.append(db.storage.lastTransaction().hex())
-    command = [old.python, "-W", "ignore", "-c", CONTINUE_AND_READ, location, source, *points]
-    done = subprocess.run(command, env=os.environ | old.environment, capture_output=True, text=True, timeout=120)
+        # The directory now has a newer format, so the previous release must read it through this process.
+        command = [old.python, "-W", "ignore", "-c", CONTINUE_AND_READ, location, source, *points]
+        environment = os.environ | old.environment
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
     expected = ["2027-01-31", "2027-02-02", "saved by the previous release"]
     assert done.stdout.splitlines() == expected, done.stderr
     site.prune(Retention(days=1, months=1))
