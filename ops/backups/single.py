@@ -77,6 +77,8 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     checked = datetime.fromtimestamp(manifest.complete_until, UTC)
     state = "up to date at" if manifest.checked else "may be incomplete after"
     freshness = "" if problems else f"; {state} {checked:%Y-%m-%d %H:%M:%S} UTC"
+    if freshness and not manifest.checked and manifest.last == Z64:
+        freshness = "; no transactions saved yet"
     return Outcome(fields, "\n".join([*lines, f"{format_size(bytes_)} ({files}){freshness}"]))
 
 
