@@ -58,6 +58,8 @@ IN_PLACE_LEVEL = 13
 OID_SKIP_LEVEL = 13
 #: From this feature level on, each database records its epoch history.
 EPOCHS_LEVEL = 13
+#: From this feature level on, each database records the gaps in its history.
+GAPS_LEVEL = 13
 #: From this feature level on, a site role records whether a tenant chose the location of the other site.
 SITE_TENANT_LEVEL = 13
 #: From this feature level on, the keep-garbage mark is replicated state of a database.

@@ -1511,18 +1511,20 @@ class CatalogCommand(_message.Message):
     def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ...) -> None: ...
 
 class PackCommand(_message.Message):
-    __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked")
+    __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked", "closes_gap")
     PACK_ID_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COLLECT_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     UNLESS_MARKED_FIELD_NUMBER: _ClassVar[int]
+    CLOSES_GAP_FIELD_NUMBER: _ClassVar[int]
     pack_id: bytes
     tid: bytes
     collect: bool
     since: int
     unless_marked: bool
-    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ..., unless_marked: _Optional[bool] = ...) -> None: ...
+    closes_gap: bool
+    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ..., unless_marked: _Optional[bool] = ..., closes_gap: _Optional[bool] = ...) -> None: ...
 
 class SubscribeCommand(_message.Message):
     __slots__ = ("subscribe", "stamp", "owner")

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import BACKUP_STATUS_LEVEL, HISTORY_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import BACKUP_STATUS_LEVEL, GAPS_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, resolve_now, tid_to_seconds, timestamp_tid
@@ -102,11 +102,11 @@ def pack(
 
 
 def record_gap(cluster: Cluster, tid: bytes) -> None:
-    """Record that the history before `tid` is incomplete, so that nobody reads a state that never existed.
+    """Record that a run of restored packed transactions ends at `tid`, where the state is complete again.
 
-    This is a pack that collects no garbage and commits no transaction. It has taken effect when the call returns.
+    If the database has no history before that gap, it is also packed to `tid`, without garbage collection.
     """
-    if cluster.supports_level(HISTORY_LEVEL):
+    if cluster.supports_level(GAPS_LEVEL):
         if gc_marker.is_or_was_marked(cluster):
             gc_marker.store_mark(cluster)
         cluster.call_leader(Call("pack", pb.Pack(pack_id=os.urandom(16), tid=tid, is_gap=True)))

@@ -502,6 +502,7 @@ def _read_cluster_pages(storage: Any, since: bytes, last: bytes, is_tid: bool) -
                 found.append(_make_change(each, []))
             found[-1].changed.extend(record.oid for record in each.records)  # type: ignore[attr-defined]
         packed = page.packed or storage.lastPack()  # older nodes do not set `packed`
+        packed = max([packed, *(each.tid for each in page.transactions if each.status == b"p")])
         if packed > since:
             raise _lost_to_pack_error(packed)
         if expects_since and packed < since and not (found and found[0].tid == since):

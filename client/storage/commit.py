@@ -19,7 +19,7 @@ from ..cluster.joint import resolve_joint_outcome
 from ..cluster.replicas import ROLLED_BACK_MESSAGE
 from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
-from .gaps import PACKED_STATUSES, find_unrecorded_gap, warn_before_gap
+from .gaps import PACKED_STATUSES, find_unrecorded_gap
 from .guards import check_commit_snapshot
 from .multidb import check_distinct_clusters
 from .reservations import begin_commit, record_lost_attempt
@@ -155,13 +155,11 @@ class Committer:
             raise
 
     def _track_gap(self, *, is_packed: bool) -> None:
-        """Announce a gap before a run of packed transactions, and record the gap after the run."""
+        """Record the end of a gap after a run of packed transactions."""
         if is_packed == self._is_in_gap:
             return
         cluster = self._storage.cluster
-        if is_packed:
-            warn_before_gap(cluster)
-        elif gap_end := find_unrecorded_gap(cluster):
+        if not is_packed and (gap_end := find_unrecorded_gap(cluster)):
             admin.record_gap(cluster, gap_end)
         self._is_in_gap = is_packed
 
@@ -171,11 +169,7 @@ class Committer:
             self._track_gap(is_packed=False)
         except ClusterError as error:
             self._is_in_gap = False
-            log.warning(
-                "cannot record that the copied history is incomplete: %s. Run `raftstorage pack --no-collect` "
-                "before you read earlier times",
-                error,
-            )
+            log.warning("cannot record the end of a gap in the copied history: %s", error)
 
     def _require_leader(self, waited: float) -> None:
         """Raise ClientDisconnected if there is no leader. Threads later in the queue then fail immediately."""

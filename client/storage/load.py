@@ -35,7 +35,6 @@ class Loader:
         cache: RecordCache,
         max_read_ahead: int,
         latest_tid: Callable[[], bytes],
-        last_pack: Callable[[], bytes],
         *,
         warm_start: bool,
     ) -> None:
@@ -45,7 +44,6 @@ class Loader:
         starts_warm = warm_start and self.read_ahead.max_objects and not cluster.is_embedded
         self.warm_start = WarmStart(cluster, cache, self.read_ahead) if starts_warm else None
         self._latest_tid = latest_tid
-        self._last_pack = last_pack
 
     def close(self) -> None:
         """Report the latest loads for the warm start of other clients. Call this before closing the cluster."""
@@ -190,8 +188,10 @@ class Loader:
             return None, gone.serial or Z64, None
         if found is not None:
             return found
-        if at < self._last_pack():
-            raise POSException.ReadConflictError("the requested revision was packed away", oid=oid)
+        try:  # the object was created later, unless the node refuses the read because of a pack or a gap
+            self._load_from_cluster(oid, self._clamp_tid(before)[0], ())
+        except RequestRefused:
+            raise POSException.ReadConflictError("the requested revision was packed away", oid=oid) from None
         return None, Z64, None
 
     def _raise_if_deleted(self, oid: bytes) -> None:

@@ -29,7 +29,7 @@ from ..cluster import Call, Cluster, admin
 from ..cluster.loop import Waiter
 from .blob_staging import BlobCopier
 from .errors import record_too_large, transaction_too_large
-from .gaps import PACKED_STATUSES, find_unrecorded_gap, warn_before_gap
+from .gaps import PACKED_STATUSES, find_unrecorded_gap
 from .tpc import MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS, build_header
 
 WINDOW_TRANSACTIONS = 64
@@ -96,10 +96,6 @@ def restore_all(
             source_error = error
             break
         if transaction.status in PACKED_STATUSES and not following:
-            if not gap_end:
-                while window:
-                    finish_oldest()
-                warn_before_gap(cluster)
             gap_end = max(gap_end, restore.tid)
         elif b"" < gap_end < restore.tid:
             # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.

@@ -290,9 +290,7 @@ class ClientStorage(ConflictResolvingStorage):
         self._notifier.subscribe(cluster.invalidations, cache, oids)
         self._packer = Packer(cluster, cache, self._name, self._committer.require_writable)
         self._history = HistoryReader(cluster, self.lastTransaction)
-        self._loader = Loader(
-            cluster, cache, self._max_read_ahead, self._latest_tid, self.lastPack, warm_start=self._warm_start
-        )
+        self._loader = Loader(cluster, cache, self._max_read_ahead, self._latest_tid, warm_start=self._warm_start)
         cluster.metrics.watch_cache(self._loader.read_ahead.stats)
         self._opened, self.cluster, self.cache, self._oids = opened, cluster, cache, oids
         if cluster.limits.read_only:
@@ -597,7 +595,7 @@ class ClientStorage(ConflictResolvingStorage):
             transaction: The transaction's metadata. Pass the same object to the other commit methods.
             tid: The tid to commit with when restoring a transaction. By default, the cluster assigns the tid.
             status: The transaction's status character. Restored transactions with "p" (packed) have incomplete
-                history, so the next other commit, or `close`, packs the database up to the last of them.
+                history, so reads of the times between them are refused.
 
         Raises:
             ReadOnlyError: The storage is read-only.
@@ -786,8 +784,8 @@ class ClientStorage(ConflictResolvingStorage):
     ) -> None:
         """Copy all transactions of another storage in order, with their tids, metadata and blobs.
 
-        Records are copied unchanged. The copy continues after a failover. If the source was packed, this
-        database is packed to the same point, without garbage collection, because earlier states are incomplete.
+        Records are copied unchanged. The copy continues after a failover. If the source was packed, reads
+        of the times that it lacks are refused. The history that this database already has is kept.
 
         Args:
             other: The source storage. It must have an `iterator` method.

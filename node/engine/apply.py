@@ -43,7 +43,7 @@ from raftstorage.node.engine.validation import (
     check_well_formed,
     parse_transaction,
 )
-from raftstorage.proto import IN_PLACE_LEVEL, QUOTAS_LEVEL
+from raftstorage.proto import GAPS_LEVEL, IN_PLACE_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 Serials = Mapping[bytes, bytes | None]
@@ -204,6 +204,10 @@ class Commits:
             self._state.restore_tid = tid
             self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
             changes.append(("meta", RESTORE_TID_KEY, seal(tid)))
+        if transaction.tid and transaction.status == b"p" and self._state.supports_level(GAPS_LEVEL):
+            self._state.gaps = self._state.gaps.with_transaction(self._state.last_tid, tid, self._state.pack.tid)
+            self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
+            changes.append(self._state.gaps.as_change())
         changed = self._reader.changed_oids(header) if header.pages else oids
         self._epochs.enter_epoch(index, bool(transaction.tid), changes)
         return self._record_commit(index, transaction_id, tid, header.sealed(), changed, changes)

@@ -159,6 +159,11 @@ class Packs:
     def apply_pack(self, index: int, command: pb.PackCommand, changes: list[Change]) -> ApplyResult:
         if len(command.pack_id) != 16 or len(command.tid) != 8:
             return ApplyResult(index, rejection="the pack has an invalid id or tid")
+        if command.closes_gap:
+            if self._state.gaps.is_open_at(command.tid):
+                self._state.gaps = self._state.gaps.closed_at(command.tid)
+                changes.append(self._state.gaps.as_change())
+            return ApplyResult(index, pack=self._state.pack)
         if command.unless_marked and self.keeps_garbage:
             command.collect = command.unless_marked = False
         requested_tid, before = min(command.tid, self._state.last_tid), self._state.pack

@@ -34,6 +34,7 @@ from raftstorage.node.engine.types import (
     TransactionChanges,
 )
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import next_tid
 
 #: A call of `history` stops after this many revisions, or after reading MAX_HISTORY_BYTES.
 MAX_HISTORY_ITEMS = 500
@@ -132,7 +133,8 @@ class Reader:
         Raises:
             KeyError: The oid is unknown.
             RecordTooLarge: The data is stored in chunks and is larger than `max_data_bytes`.
-            PackedError: No revision was found, but a pack to `tid` or later may have removed one.
+            PackedError: No revision was found, but a pack to `tid` or later may have removed one, or a gap in
+                the history may hide one.
         """
         # The key is oid + tid. If either had the wrong length, the key would refer to a different oid and tid.
         if len(oid) != 8 or len(tid) != 8:
@@ -146,7 +148,9 @@ class Reader:
                 following = self._state.store.find_neighbors("records", following, 8)[1]
         has_later_revision = following is not None and following[8:] <= self._state.last_tid
         after = following[8:] if has_later_revision and following is not None else None
-        packed = self._state.pack.tid
+        packed, gaps = self._state.pack.tid, self._state.gaps
+        if gaps:
+            packed = max(packed, gaps.find_end(tid))
         if found is not None:
             key, sealed = found
             data, large = read_inline_data(key, sealed), False
@@ -155,6 +159,8 @@ class Reader:
                 large = max_data_bytes is not None and header.size > max_data_bytes
                 data = b"" if large else self._data(key, header)
             if key[8:] > packed or (data is not None and (after is None or after > packed)):
+                if gaps and after is not None and (gap := gaps.find(after)) is not None:
+                    after = next_tid(gap.start)  # Caches must not serve this revision for a time in the gap.
                 if large:
                     raise RecordTooLarge(key[8:], after)
                 return Revision(data, key[8:], after)
@@ -189,6 +195,8 @@ class Reader:
         packed = self._state.pack.tid
         if data is None or (serial <= packed and after is not None and after <= packed):
             return None
+        if after is not None and self._state.gaps.find(after):
+            return None
         return Revision(data, serial, after)
 
     def try_load_many(
@@ -206,7 +214,9 @@ class Reader:
         # In sorted order, the iterator can step to a nearby oid instead of seeking.
         for oid in sorted(oid for oid in oids if len(oid) == 8):
             found, following = self._state.store.find_neighbors("records", oid + bound, 8)
-            is_seen = following is None or (not current and following[8:] > self._state.pack.tid)
+            is_seen = following is None or (
+                not current and following[8:] > self._state.pack.tid and not self._state.gaps.find(following[8:])
+            )
             if found is not None and is_seen and (data := read_inline_data(*found)) is not None:
                 records[oid] = data, found[0][8:]
         return records

@@ -43,10 +43,10 @@ class Scanner:
         larger record. It may be shorter, or even empty, to bound the work. For `max_data_bytes`, see
         `Reader.transactions`.
 
-        Raises PackedError if `before` is not later than the pack tid.
+        Raises PackedError if `before` is not later than the pack tid, or is inside a gap.
         """
-        if before and before <= self._state.pack.tid:
-            raise PackedError(self._state.pack.tid)
+        if before and before <= (packed := max(self._state.pack.tid, self._state.gaps.find_end(before))):
+            raise PackedError(packed)
         page: list[pb.FoundRecord] = []
         size = scanned = 0
         oid = self._first_oid_from(start)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, NoReturn, cast
 
+from raftstorage.node.engine.gaps import GAPS_KEY, Gaps
 from raftstorage.node.engine.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
@@ -133,6 +134,8 @@ class EngineState:
     metered_from: bytes
     #: The latest pack in the log. Maintained by `Packs`.
     pack: Pack
+    #: The gaps in the history. `Commits` extends them, and `Packs` closes them.
+    gaps: Gaps
     #: The role of this site. Maintained by `Sites`. Other threads read the message, so it is never modified.
     site_role: pb.Standing
     #: Orphaned fragments, by the log index of the first fragment. Maintained by `Fragments`.
@@ -166,6 +169,7 @@ class EngineState:
         self.metered_from = b"" if metered is None else unseal("meta", METERED_KEY, metered)
         restored = self.store.get("meta", RESTORE_TID_KEY)
         self.restore_tid = b"" if restored is None else unseal("meta", RESTORE_TID_KEY, restored)
+        self.gaps = Gaps.from_sealed(self.store.get("meta", GAPS_KEY))
         self.serial_cache = self.shared.serial_caches[self.number] = {}
         self.staged_ids = {}
         self.mark_written()

@@ -17,6 +17,7 @@ import google_crc32c
 from raftstorage.node.engine.catalog import scan_catalog_items
 from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.fragment_cleanup import Fragments
+from raftstorage.node.engine.gaps import GAPS_KEY
 from raftstorage.node.engine.gc_marks import scan_mark_items
 from raftstorage.node.engine.kv import KeySpace
 from raftstorage.node.engine.pack import KEEP_GARBAGE_KEY, PACK_KEY
@@ -103,6 +104,8 @@ class StateDigest:
                 yield "meta", key, sealed
         if (sealed := self._state.store.get("packing", KEEP_GARBAGE_KEY)) is not None:
             yield "packing", KEEP_GARBAGE_KEY, sealed
+        if (sealed := self._state.store.get("meta", GAPS_KEY)) is not None:
+            yield "meta", GAPS_KEY, sealed
         if self._state.restore_tid:
             yield "meta", RESTORE_TID_KEY, self._state.restore_tid
         for key, value in itertools.chain(

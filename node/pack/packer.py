@@ -131,7 +131,7 @@ class Packer:
         in_flight = next(iter(self._pending.values()), None)
         if request.unless_marked and self._engine.packs.keeps_garbage:
             request.collect = False
-        is_busy = (pack.collect and not pack.is_collected) if request.is_gap else self.is_busy
+        gaps = self._engine.state.gaps
         if reason := self._engine.sites.write_rejection(pb.Transaction()):
             reply(failure_event(pb.READ_ONLY, reason))
         elif _is_same_pack(request.pack_id, pack.pack_id):
@@ -140,12 +140,18 @@ class Packer:
             in_flight.replies.append(reply)
         elif self._is_superseded(request):
             reply(self._no_op_response(request))
+        elif request.is_gap and gaps.find(request.tid) != (Z64, request.tid):  # a pack would remove history
+            if gaps.is_open_at(request.tid):
+                command = pb.PackCommand(pack_id=request.pack_id, tid=request.tid, closes_gap=True)
+                self._propose(command, request, reply)
+            else:
+                reply(self._no_op_response(request))
         elif request.tid > max(timestamp_tid(wall_clock + MAX_FUTURE_SECONDS), self._engine.last_tid):
             reply(failure_event(pb.INVALID, "the pack time is in the future"))
         elif request.clock > timestamp_tid(wall_clock + MAX_CLOCK_SKEW_SECONDS):
             ahead = "the client's clock is ahead of the leader's by more than an hour"
             reply(failure_event(pb.INVALID, f"{ahead}: the pack would remove more history than intended"))
-        elif in_flight is not None or is_busy:
+        elif in_flight is not None or self.is_busy:
             running = (
                 pb.PackState(tid=in_flight.pack.tid, phase="marking") if in_flight is not None else self.state()
             )
@@ -163,6 +169,9 @@ class Packer:
         since = 0 if request.is_gap else self._wait_policy.active_since
         command = pb.PackCommand(pack_id=request.pack_id, tid=request.tid, collect=request.collect, since=since)
         command.unless_marked = request.unless_marked and self._engine.state.supports_level(KEEP_GARBAGE_LEVEL)
+        self._propose(command, request, *replies)
+
+    def _propose(self, command: pb.PackCommand, request: pb.Pack, *replies: Reply) -> None:
         try:
             index = self._log.propose(pb.Command(pack=command).SerializeToString())
         except NotLeader:

@@ -8,8 +8,8 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster import admin
 from raftstorage.node.engine.epochs import Epochs
+from raftstorage.node.engine.gaps import Gaps
 from raftstorage.ops.backups import restore, source_site
 from raftstorage.ops.sites import sources
 from raftstorage.proto.epochs import Position, compare
@@ -33,7 +33,7 @@ def backup_resumes_after_a_pack() -> AbstractContextManager[object]:
 
 
 def restore_hides_a_gap() -> AbstractContextManager[object]:
-    return mock.patch.object(admin, "record_gap")
+    return mock.patch.object(Gaps, "with_transaction", return_value=Gaps())
 
 
 def secondary_keeps_a_lost_pack() -> AbstractContextManager[object]:

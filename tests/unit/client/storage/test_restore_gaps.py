@@ -37,17 +37,17 @@ def source(statuses, first=1, failing_at=0):
     ("statuses", "interrupted_after"),
     [("   ", 0), (" p ", 0), ("p p ", 0), ("ppp", 0), (" p ", 2), (" p  ", 3), (" pp", 3)],
 )
-def test_history_starts_at_the_last_packed_transaction(tmp_path, statuses, interrupted_after):
+def test_only_times_inside_a_gap_are_refused(tmp_path, statuses, interrupted_after):
     with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
         admin.subscribe(storage.cluster, "a backup that has read nothing", Z64)
         if interrupted_after:
             with pytest.raises(OSError, match="interrupted"):
                 storage.copyTransactionsFrom(source(statuses, failing_at=interrupted_after))
         storage.copyTransactionsFrom(source(statuses, first=interrupted_after + 1))
-        start = statuses.rfind("p") + 1
+        start = len(statuses) - len(statuses.lstrip("p"))
         assert (storage.lastPack(), storage.lastTransaction()) == (p64(start), p64(len(statuses)))
         for number in range(1, len(statuses) + 1):
-            if number < start:
+            if statuses[number - 1 : number + 1] == "pp":
                 with pytest.raises(ReadConflictError):
                     storage.loadAt(Z64, p64(number))
             else:
@@ -62,7 +62,7 @@ def test_a_copy_through_two_phase_commits_records_its_gap(tmp_path, statuses):
     with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
         with pytest.raises(ReadConflictError):
             storage.loadAt(Z64, p64(2))
-        assert storage.lastPack() == p64(3)
+        assert storage.loadAt(Z64, p64(1))[0] == b"1"
 
 
 def test_an_aborted_packed_transaction_leaves_no_gap(tmp_path):
@@ -75,11 +75,14 @@ def test_an_aborted_packed_transaction_leaves_no_gap(tmp_path):
 
 
 @pytest.mark.parametrize("copy_all", [copy, lambda other, storage: storage.copyTransactionsFrom(other)])
-def test_a_copy_warns_before_a_gap_removes_history(tmp_path, caplog, copy_all):
+def test_repeated_copies_keep_earlier_history(tmp_path, copy_all):
+    for first, statuses in (1, "  "), (5, "    pp"), (9, "        p"):
+        with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+            copy_all(source(statuses, first), storage)
     with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
-        copy_all(source("pp  "), storage)
-        assert "lacks some history" not in caplog.text
-        with pytest.raises(OSError, match="interrupted"):
-            copy_all(source("pp  pp", first=5, failing_at=6), storage)
-        assert caplog.text.count("lacks some history") == 1
-        assert storage.loadAt(Z64, p64(3))[0] == b"3"
+        for number in 1, 2, 6, 9:
+            assert storage.loadAt(Z64, p64(number))[0] == b"%d" % number
+        assert storage.loadBefore(Z64, p64(3))[2] == p64(3)  # caches must not use this revision in the gap
+        for number in 3, 4, 5, 7, 8:
+            with pytest.raises(ReadConflictError):
+                storage.loadAt(Z64, p64(number))

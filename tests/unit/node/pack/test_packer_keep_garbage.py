@@ -92,10 +92,7 @@ def test_nothing_new_is_stored_while_a_member_is_older():
     assert len(digests) == 1
 
 
-def test_a_gap_waits_neither_for_subscribers_nor_for_an_earlier_removal():
+def test_a_gap_request_does_not_pack_complete_history():
     node = with_garbage()
-    node.subscribe("backup", bytes(8))
-    for pack_id in (ONE, TWO):
-        last = node.write({0: []})
-        pack(node, pack_id, is_gap=True)
-        assert node.engine.packed_tid == last
+    pack(node, ONE, is_gap=True)
+    assert not node.engine.packed_tid

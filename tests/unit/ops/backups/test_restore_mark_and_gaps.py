@@ -13,9 +13,11 @@ from raftstorage.client.backup.manifest import Archive, NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import admin, gc_marker
+from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
 from raftstorage.ops.backups.restore import run_test_restore
+from raftstorage.ops.backups.single import list_points
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
@@ -112,6 +114,10 @@ def test_an_import_copies_the_mark_and_an_export_reports_it(db, archive, tmp_pat
     assert "pack-gc false" in run_export(tmp_path / "Data.fs", address, current_only=True).notes[0]
 
 
+def test_the_listing_of_a_backup_without_transactions_has_no_date(archive):
+    assert "no transactions saved yet" in str(list_points(archive, as_json=False))
+
+
 def test_an_import_from_a_backup_does_not_reissue_oids(db, archive, tmp_path):
     back_up(archive, db.storage.cluster)
     run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
@@ -119,9 +125,26 @@ def test_an_import_from_a_backup_does_not_reissue_oids(db, archive, tmp_path):
         assert storage.new_oid() > db.storage.new_oid()
 
 
+@pytest.mark.parametrize("current_only", [False, True])
+def test_a_repeated_import_keeps_earlier_history(db, archive, tmp_path, current_only):
+    kept = [change(db), change(db)]
+    back_up(archive, db.storage.cluster)
+    run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
+    lost, last = change(db), change(db)
+    if not current_only:
+        db.pack()
+    back_up(archive, db.storage.cluster)
+    run_import(f"backup:{tmp_path}/backup", address, current_only=current_only)
+    with closing(ClientStorage(address)) as storage:
+        assert [storage.loadAt(Z64, tid)[1] for tid in (*kept, last)] == [*kept, last]
+        assert storage.loadBefore(Z64, next_tid(lost)) is None
+        with pytest.raises(ChangesLost), ChangeFeed(storage, kept[-1], is_tid=True, waits=False) as feed:
+            list(feed)
+
+
 @pytest.mark.parametrize("is_recorded", [True, False])
 def test_a_gap_survives_a_restore_and_the_next_backup(db, archive, target, tmp_path, monkeypatch, is_recorded):
-    """An older release did not record the gap, and a running restore has not recorded it yet."""
+    """An older client does not record the end of the gap, and a running restore has not recorded it yet."""
     back_up(archive, db.storage.cluster)
     lost, last = change(db), change(db)
     db.pack()
@@ -130,9 +153,10 @@ def test_a_gap_survives_a_restore_and_the_next_backup(db, archive, target, tmp_p
         assert backup.loadBefore(Z64, next_tid(lost)) is None
     if not is_recorded:
         monkeypatch.setattr(admin, "record_gap", lambda *_: None)
-    for _ in range(2):  # a repeated restore accepts its own pack
+    for _ in range(2):
         restore(archive, last, target)
-    assert (target.lastPack() == last) == is_recorded
+    assert target.lastPack() == Z64
+    assert target.loadBefore(Z64, next_tid(lost)) is None
     back_up(again := Archive(open_store(f"{tmp_path}/again")), target.cluster)
     with pytest.raises(NoSuchMoment):
         again.manifest.restore_chain(lost)
