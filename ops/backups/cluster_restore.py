@@ -11,6 +11,7 @@ from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.errors import InvalidRequest
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import find_in_both, read_position
@@ -45,7 +46,8 @@ def restore_databases(
     """Restore each source into the database of its name, and return the latest tids by name.
 
     The first source is the default database. Missing databases are created. `connect` opens a database by name.
-    Raises BackupError, before anything is changed, if a database has other data.
+    Raises BackupError, before anything is changed, if a database has other data. If the cluster refuses a
+    database's transactions, raises BackupError after restoring the other databases.
     """
     default, *named = sources
     with connect(DEFAULT_DATABASE) as target:
@@ -64,10 +66,18 @@ def restore_databases(
         catalog.rename(DEFAULT_DATABASE, default.name)
     if missing := [each.name for each in named if each.name not in existing]:
         catalog.create(missing, if_missing=True)
-    restored = {}
+    restored, refused = {}, []
     for source in sources:
         with connect(source.name) as target:
-            restored[source.name] = restore_database(source, target, track)
+            try:
+                restored[source.name] = restore_database(source, target, track)
+            except InvalidRequest as error:  # a tenant can cause this, for example with a tid in the year 3000
+                refused.append(f"{source.name} ({error})")
+    if refused:
+        raise BackupError(
+            f"cannot restore {', '.join(refused)}. A restore with --to has completed the other databases; a "
+            "restore with --dir must be repeated with --to. Use --storage and --at for an earlier state"
+        )
     return restored
 
 
