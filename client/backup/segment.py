@@ -283,6 +283,9 @@ def parse_frame(frame: bytes, offset: int = 0, limit: int = sys.maxsize) -> list
             )
             offset = data_end + 1
         elif kind == "transaction":
+            if rest == ["status="]:  # the status can be any byte, and here it is a newline
+                offset = find(b"\n", offset) + 1
+                rest[0] += frame[line_end:offset].decode()
             add(_parse_header(name, " ".join(rest)))
         elif kind == "deleted":
             add(Revision(unhex(name), None))

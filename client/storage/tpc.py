@@ -90,7 +90,7 @@ def build_header(transaction: Any, tid: bytes | None, status: str | bytes) -> pb
                 of = f"transaction {tid.hex()}: " if tid else ""
                 raise InvalidRequest(f"{of}{name} is longer than {MAX_METADATA_BYTES} bytes")
     head = pb.Transaction()
-    head.status = as_bytes(status)
+    head.status = status.encode("latin-1") if isinstance(status, str) else bytes(status)  # as readers decode it
     if user or description or extension or tid:
         head.user, head.description, head.extension, head.tid = user, description, extension, tid or b""
     return head

@@ -105,7 +105,7 @@ def _describe_transaction(storage: ClientStorage, found: Any) -> dict[str, Any]:
     return {
         "tid": found.tid.hex(),
         "time": format_tid_time(found.tid),
-        "status": found.status if isinstance(found.status, str) else found.status.decode(),
+        "status": found.status if isinstance(found.status, str) else found.status.decode("latin-1"),
         "user": decode_text(found.user),
         "description": decode_text(found.description),
         "extension": decode_extension(found.extension_bytes) if found.extension_bytes else None,

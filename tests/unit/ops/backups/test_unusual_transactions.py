@@ -1,0 +1,61 @@
+"""Unusual transactions of one tenant do not keep a backup set from being restored."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+from raftstorage.client import ClientStorage
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.restore_targets import restore_to_cluster
+from raftstorage.ops.backups.set_job import BackupSetJob
+from raftstorage.proto.tids import MAX_CLIENT_TID, Z64
+from ZODB.Connection import TransactionMetaData
+
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import Hosting, start_nodes
+
+
+@pytest.fixture
+def hosting(tmp_path):
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        hosting.catalog.create(["a", "b"])
+        yield hosting
+
+
+@pytest.fixture
+def target(tmp_path):
+    with start_nodes(tmp_path / "target", 1) as nodes:
+        yield nodes.addresses
+
+
+def back_up(hosting, directory, headers):
+    """Commit a transaction to the database a for each (tid, status), and return the restore points of a backup."""
+    with closing(ClientStorage(f"{hosting.addresses}/a")) as storage:
+        for tid, status in headers:
+            storage.tpc_begin(transaction := TransactionMetaData(), tid, status)
+            storage.store(storage.new_oid(), Z64, b"data", "", transaction)
+            storage.tpc_vote(transaction)
+            storage.tpc_finish(transaction)
+    backups = BackupSet(open_store(str(directory / "backup")))
+    with BackupSetJob(backups, hosting.addresses, SECONDS) as job:
+        assert not job.run().errors
+    return backups.resolve(None)
+
+
+def test_every_status_byte_is_restored(hosting, target, tmp_path):
+    headers = [((byte + 1).to_bytes(8), bytes([byte])) for byte in range(256) if byte != ord("p")]
+    restore_to_cluster(back_up(hosting, tmp_path, headers), target, SECONDS)
+    with closing(ClientStorage(f"{target}/a")) as storage:
+        assert [(each.tid, each.status.encode("latin-1")) for each in storage.iterator()] == headers
+
+
+def test_refused_database_does_not_stop_the_restore_of_the_others(hosting, target, tmp_path):
+    last = hosting.database("b").lastTransaction()
+    sources = back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")])
+    with pytest.raises(BackupError, match=r"cannot restore a .*after the year 2999"):
+        restore_to_cluster(sources, target, SECONDS)
+    with closing(ClientStorage(f"{target}/b")) as storage:
+        assert storage.lastTransaction() == last
