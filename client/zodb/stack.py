@@ -3,6 +3,9 @@
 A frame is recognized by its module and its function's qualified name, so decorators and subclasses do not hide or
 imitate it. No function here raises. If ZODB differs from what this module expects, it logs a warning that names
 the lost protection, and reports that there is no such caller.
+
+Read `f_locals` only of a recognized frame: doing so keeps the frame's objects alive until it returns. Do not
+search with a generator: Python discards an interrupt that arrives while it finalizes an unfinished generator.
 """
 
 from __future__ import annotations
@@ -12,9 +15,8 @@ import inspect
 import logging
 import sys
 from collections import UserDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from importlib import import_module
-from itertools import pairwise
 from operator import attrgetter
 from types import FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -75,24 +77,24 @@ def _warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-def _frames() -> Iterator[FrameType]:
-    """Yield the frames above the caller, innermost first.
-
-    Read `f_locals` only of a recognized frame: doing so keeps the frame's objects alive until it returns.
-    """
-    frame = sys._getframe(1).f_back
+def _list_frames() -> list[FrameType]:
+    """Return the frames above the caller, innermost first."""
+    frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
-        yield frame
+        frames.append(frame)
         frame = frame.f_back
+    return frames
 
 
 def _find(*methods: _Method[Fact]) -> Fact | None:
     """Return the fact from the innermost call of one of `methods`, or None if there is no such call."""
-    by_name = {method.name: method for method in methods}
-    for frame in _frames():
-        method = by_name.get(frame.f_code.co_qualname)
-        if method is not None and frame.f_globals.get("__name__") == method.module:
-            return method.read(frame)
+    frame = sys._getframe(1).f_back
+    while frame is not None:
+        name = frame.f_code.co_qualname
+        for method in methods:
+            if name == method.name and frame.f_globals.get("__name__") == method.module:
+                return method.read(frame)
+        frame = frame.f_back
     return None
 
 
@@ -133,7 +135,10 @@ def _find_replaced_load() -> Load | None:
         return None
     if code.co_varnames[:2] != ("self", "obj"):
         return None
-    return next((_SETSTATE.read(frame) for frame in _frames() if frame.f_code is code), None)
+    for frame in _list_frames():
+        if frame.f_code is code:
+            return _SETSTATE.read(frame)
+    return None
 
 
 def is_historical_load() -> bool:
@@ -145,19 +150,23 @@ def find_changing_containers() -> list[Any]:
     """Return the persistent lists and mappings that this thread is in the middle of modifying."""
     return [
         frame.f_locals.get("self")
-        for frame in _frames()
+        for frame in _list_frames()
         if frame.f_globals.get("__name__") == "persistent.list" or frame.f_code is UserDict.__ior__.__code__
     ]
 
 
 def is_called_by_python_btree(node: object) -> bool:
     """Return whether a method of `node`, a pure-Python BTree, is calling `readCurrent` in this thread."""
-    return any(
-        frame.f_code.co_name == "readCurrent"
-        and caller.f_globals.get("__name__") == "BTrees._base"
-        and caller.f_locals.get("self") is node
-        for frame, caller in pairwise(_frames())
-    )
+    frame = sys._getframe(1)
+    while (caller := frame.f_back) is not None:
+        if (
+            frame.f_code.co_name == "readCurrent"
+            and caller.f_globals.get("__name__") == "BTrees._base"
+            and caller.f_locals.get("self") is node
+        ):
+            return True
+        frame = caller
+    return False
 
 
 # ---- commits ----------------------------------------------------------------------------------------------------
