@@ -2,6 +2,7 @@
 
 A `ClientStorage` marks the databases that its records refer to (see `multidb`). Nothing does so for a record that
 goes into another kind of storage, that a wrapper has compressed or encrypted, or that comes from a ZEO client.
+A ZEO server with a single storage is assumed to serve an application with a single database.
 """
 
 from __future__ import annotations
@@ -72,8 +73,8 @@ class HiddenReferences:
     def _find_reason(self, caller: str) -> str:
         # A wrapper calls `registerDB` before there is a database, so search once in each calling method.
         if caller not in self._searched_in:
-            if _is_zeo_server(self.wrapper):
-                return "a ZEO server is in front. Through ZEO, a commit to several databases is not atomic either"
+            if _count_zeo_storages(self.wrapper) > 1:
+                return "a ZEO server is in front of several storages. A commit to several is not atomic either"
             if self._database() is None and (found := find_calling_database()) is not None:
                 self._database = weakref.ref(found.db)
             self._searched_in.add(caller)
@@ -93,12 +94,13 @@ def _class_names(value: object) -> set[tuple[str, str]]:
     return {(each.__module__.partition(".")[0], each.__name__) for each in type(value).__mro__}
 
 
-def _is_zeo_server(wrapper: Any) -> bool:
+def _count_zeo_storages(wrapper: Any) -> int:
+    """Return the number of storages of the ZEO server that registered `wrapper`, or 0 if there is no server."""
     for _ in range(MAX_WRAPPER_LAYERS):
         if ("ZEO", "StorageServerDB") in _class_names(wrapper):
-            return True
+            return len(wrapper.server.storages)
         wrapper = getattr(wrapper, "__dict__", {}).get("db")  # what was registered with a storage wrapper
-    return False
+    return 0
 
 
 def _can_hide_references(db: Any) -> bool:

@@ -42,16 +42,18 @@ def test_a_member_with_unseen_records_marks_the_database(tmp_path, caplog, kind,
 
 
 @pytest.mark.parametrize("wrap", [lambda storage: storage, ServerZlibStorage])
-def test_a_zeo_server_marks_the_database(tmp_path, caplog, wrap):
-    storage = ClientStorage(f"embedded:{tmp_path}")
-    with closing(StorageServer(("127.0.0.1", 0), {"1": wrap(storage)})) as server:
+@pytest.mark.parametrize("several", [True, False])
+def test_a_zeo_server_with_several_storages_marks_the_database(tmp_path, caplog, wrap, several):
+    storage = ClientStorage(f"embedded:{tmp_path}/ours")
+    others = {"2": FileStorage(str(tmp_path / "other"))} if several else {}
+    with closing(StorageServer(("127.0.0.1", 0), {"1": wrap(storage), **others})) as server:
         server.start_thread()
         with closing(open_through_zeo(server.addr)) as db:
             for number in range(2):
                 with db.transaction() as connection:
                     connection.root()[number] = True
-        assert gc_marker.has_mark(storage.cluster) and gc_marker.is_marked(storage.cluster)
-    assert caplog.text.count("a ZEO server is in front") == 1
+        assert gc_marker.has_mark(storage.cluster) == gc_marker.is_marked(storage.cluster) == several
+    assert caplog.text.count("a ZEO server is in front") == several
 
 
 def test_a_compressed_root_expands_only_up_to_the_limit(monkeypatch):
