@@ -229,7 +229,7 @@ def test_a_real_full_disk(opened: Callable[..., BlobDirectory], tmp_path: Path) 
 
 def test_a_directory_of_another_cluster_is_refused(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:
     opened().load(p64(1), SERIAL)
-    with pytest.raises(WrongCluster, match=f"{CLUSTER}, not of {'cd' * 16}"):
+    with pytest.raises(WrongCluster, match=f"another database .id {CLUSTER}, not {'cd' * 16}"):
         opened(cluster="cd" * 16)
     assert committed_oids(tmp_path / "blobs") == [1]
 

@@ -380,7 +380,9 @@ def test_wrappers_savepoints_hooks_and_undo(hosting: Hosting, names: list[str]) 
     manager.get().addBeforeCommitHook(lambda: roots[1].update(first=roots[0]))
     manager.get().addAfterCommitHook(lambda _: seen.extend(db.lastTransaction() for db in databases))
     manager.commit()
-    assert seen == [roots[1]._p_serial] * 2
+    for root in roots:
+        root._p_activate()  # a root that was merged with the keep-garbage mark is a ghost with its old serial
+        assert seen == [root._p_serial] * 2
     assert list(read(databases[1])) == ["first"]
 
     for db in databases:

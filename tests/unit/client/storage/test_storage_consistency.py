@@ -24,22 +24,22 @@ class Opened(Exception):
 @pytest.mark.parametrize(
     ("db_address", "options", "consistency"),
     [
-        ("a:1,b:2", {}, "latest"),
-        ("a:1,b:2", {"consistency": "snapshot"}, "snapshot"),
+        ("127.0.0.1:1,127.0.0.1:2", {}, "latest"),
+        ("127.0.0.1:1,127.0.0.1:2", {"consistency": "snapshot"}, "snapshot"),
         ("embedded:here", {}, "latest"),
-        ("raftstorage://a:1,b:2/", {}, "latest"),
-        ("raftstorage://a:1/?consistency=linearizable", {}, "linearizable"),
-        ("raftstorage://a:1/?server_sync=yes", {}, "linearizable"),
+        ("raftstorage://127.0.0.1:1,127.0.0.1:2/", {}, "latest"),
+        ("raftstorage://127.0.0.1:1/?consistency=linearizable", {}, "linearizable"),
+        ("raftstorage://127.0.0.1:1/?server_sync=yes", {}, "linearizable"),
         ("raftstorage+embedded:///here?consistency=snapshot", {}, "snapshot"),
     ],
 )
 def test_open_defaults_to_latest(
     monkeypatch: pytest.MonkeyPatch, db_address: str, options: dict[str, str], consistency: str
 ) -> None:
-    def make(_: object, **options: Any) -> None:
+    def mock_init(*_: object, **options: Any) -> None:
         raise Opened(options["consistency"])
 
-    monkeypatch.setattr(client.storage, "ClientStorage", make)
+    monkeypatch.setattr(ClientStorage, "__init__", mock_init)
     with pytest.raises(Opened, match=f"^{consistency}$"):
         client.open(db_address, **options)
 
