@@ -60,7 +60,7 @@ class Databases:
     def __init__(self, store: KeyValueStore, retention: int = TRANSACTION_ID_RETENTION) -> None:
         self.shared = SharedState(store)
         self.catalog = Catalog(self.shared)
-        self.linked_files = LinkedFiles(self.shared)
+        self.linked_files = LinkedFiles(self.shared, self.catalog)
         self._retention = retention
         default_state = EngineState(self.shared)
         self.batch = WriteBatch(self.shared, default_state)
@@ -80,11 +80,12 @@ class Databases:
 
     def _reload(self) -> None:
         """Read all in-memory state from a newly opened store."""
-        for part in (self.shared, self.catalog, self.linked_files, self.reclaimer):
+        for part in (self.shared, self.catalog, self.reclaimer):
             part.reload()
         for number, engine in self.engines.items():
             if self._is_current(number):
                 engine.reload()
+        self.linked_files.reload()  # This needs the tier's state, which the default engine loads.
         self._follow_catalog()
         self.durable_index = self.shared.applied_index  # A newly opened store has all its data on disk.
 

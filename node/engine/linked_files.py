@@ -13,15 +13,9 @@ from pathlib import Path
 
 import google_crc32c
 from raftstorage.node.engine.blob_files import BlobFiles, LogSegment, LogSegments
+from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.kv import NAMED_FAMILIES, Change, KeyValueStore
-from raftstorage.node.engine.schema import (
-    DATABASES_FORMAT,
-    LINKED_CHUNKS_FORMAT,
-    OFFLOADED_FORMAT,
-    FileExtent,
-    read_file_extent,
-    seal,
-)
+from raftstorage.node.engine.schema import LINKED_CHUNKS_FORMAT, FileExtent, read_file_extent, seal
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.types import EngineError
 
@@ -39,8 +33,9 @@ class LinkedFiles:
     #: Number of newly linked files after which the node looks for files that are mostly unused.
     cleanup_threshold = 16
 
-    def __init__(self, shared: SharedState) -> None:
+    def __init__(self, shared: SharedState, catalog: Catalog) -> None:
         self._shared = shared
+        self._catalog = catalog
         #: The log that holds the entries being applied.
         self.log_segments: LogSegments | None = None
         self._linked_count = 0  # Files linked since `remove_unused_files` last ran.
@@ -56,8 +51,13 @@ class LinkedFiles:
         """Discard the pending work of the previous store."""
         self._copy_queue = deque()
         self._applied_files, self._last_file = frozenset(), b""
-        if self._shared.format >= DATABASES_FORMAT:
+        if self._can_drop_or_offload:
             self.schedule_cleanup()  # The node may have stopped before it freed dropped or offloaded blobs.
+
+    @property
+    def _can_drop_or_offload(self) -> bool:
+        """Whether blobs may have been dropped with a named database, or offloaded."""
+        return self._catalog.has_had_named_databases or self._shared.tier.epoch > 0
 
     def link_entry(self, index: int) -> tuple[bytes, int] | None:
         """Link the log segment that holds entry `index`, and return the file and the offset of the entry's data.
@@ -136,9 +136,9 @@ class LinkedFiles:
         """
         self._linked_count = 0
         applied_in_log: list[bytes] = []
-        if self._shared.format >= DATABASES_FORMAT:
+        if self._can_drop_or_offload:
             self._postponed = self._files_in_log().intersection(store.blob_files.sizes())
-        if self._shared.format >= OFFLOADED_FORMAT:
+        if self._shared.tier.epoch:
             # Unlinking a segment of the log frees no space, but keeps offloaded blobs out of Raft snapshots.
             applied_in_log = [bytes.fromhex(name) for name in sorted(self._postponed & self._applied_files)]
         # Choose the candidate files before scanning the references. All entries in the candidates are applied,

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.linked_files import LinkedFiles
-from raftstorage.node.engine.schema import OFFLOADED_FORMAT, seal, unseal
+from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.slots import slot_ranges
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.types import EngineError, OperationInterrupted
@@ -69,7 +69,7 @@ class SpaceReclaimer:
             return True
         # A pack that is in progress is followed by a pass anyway. With several databases there may always be such
         # a pack, so wait only if all databases are being packed.
-        limit = MAX_WASTED_TIER_BYTES if self._shared.format >= OFFLOADED_FORMAT else MAX_WASTED_BYTES
+        limit = MAX_WASTED_TIER_BYTES if self._shared.tier.epoch else MAX_WASTED_BYTES
         is_due = self._shared.wasted_bytes >= limit or self._linked_files.is_cleanup_due
         return is_due and not all(engine.packs.is_removing for engine in engines)
 
