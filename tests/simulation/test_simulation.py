@@ -83,6 +83,12 @@ def run(seed: int) -> Result:
     return Simulation(Plan.draw(seed)).run()
 
 
+@pytest.mark.parametrize("number", range(5))
+def test_a_seed_passes(number: int) -> None:
+    """The sample for `tests/run --quick`. A full run reuses the results."""
+    assert not run(number).failure
+
+
 @pytest.mark.timeout(1200)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}
