@@ -93,8 +93,8 @@ MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     does_not_fence: (47, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
-    does_not_read_back: (10, "is corrupt"),
-    ignores_the_grace_period: (36, "within the grace period"),
+    does_not_read_back: (13, "is corrupt"),
+    ignores_the_grace_period: (0, "within the grace period"),
     sweeps_named_databases: (2, "destroys"),
 }
 BY_NAME = {mutant.__name__: mutant for mutant in MUTANTS}
