@@ -16,7 +16,7 @@ from raftstorage.ops.tier import offloader, transfer
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.ops.tier.sweep import Sweep
-from raftstorage.proto.tier import DEFAULT_FOLDER
+from raftstorage.proto.tier import DEFAULT_FOLDER, sweep_key
 
 
 @contextmanager
@@ -46,6 +46,9 @@ def sweeps_the_current_epoch() -> Iterator[None]:
 
     def run_on_all(self: Sweep) -> Any:
         self._first_open_epoch += 1
+        # The sweeps of one epoch share a record. Removing it as obsolete would keep the next sweep from deleting.
+        remove, record = self._try_remove, sweep_key(self._epoch.number)
+        self._try_remove = lambda key: key == record or remove(key)  # type: ignore[method-assign]
         if not self._grace_seconds:
             self._epoch_began_at = lambda: math.inf  # type: ignore[method-assign]
         return run(self)
@@ -89,7 +92,7 @@ def sweeps_named_databases() -> AbstractContextManager[object]:
 #: Each mutant with a seed that catches it, and a part of the failure message.
 MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     marks_before_upload: (0, "is not in the store"),
-    sweeps_the_current_epoch: (47, "visible blob"),
+    sweeps_the_current_epoch: (33, "visible blob"),
     does_not_fence: (47, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
