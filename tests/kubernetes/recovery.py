@@ -65,7 +65,7 @@ def restore(objects: Release, name: str, pod: Object, **options: str) -> object:
 
 
 def check_backup(objects: Release) -> None:
-    """Back up to S3 with a private CA, test the backup, and restore a point in time."""
+    """Make an encrypted backup in S3 with a private CA, test it, restore a point in time, and run a pack."""
     with objects.root() as root:
         root["state"] = "good"
     good = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")
@@ -73,14 +73,23 @@ def check_backup(objects: Release) -> None:
         root["state"] = "bad"
     values = manual.manifest("secretName: backup-keys")
     use_private_ca(values["backup"])
+    objects.sh(f"{manual.span('backup keygen')}; {manual.span('secret generic encryption')}")
+    values["backup"] |= yaml.safe_load(manual.span("encryptionSecretName: "))
+    values["pack"] = {"days": 7, "schedule": "@yearly"}
     objects.upgrade("--set backup.schedule=@yearly --set backup.trial.size=1Gi", values=values)
     _run_job(objects)
     assert "complete up to" in objects.job_log("backup-now")
     _run_job(objects, "try-now")
-    pod = manual.block("name: restore", RELEASE="restored").replace("2026-12-21 10:41", good)
-    assert restore(objects, "restored", yaml.safe_load(pod)) == "good"
+    pod = yaml.safe_load(manual.block("name: restore", RELEASE="restored").replace("2026-12-21 10:41", good))
+    (container,) = pod["spec"]["containers"]
+    container["command"] += manual.span("--key-file, ").split(", ")  # a plain backup is refused with a key
+    container["volumeMounts"].append(yaml.safe_load(manual.span("mountPath: /encryption")))
+    pod["spec"]["volumes"].append(yaml.safe_load(manual.span("{name: key, secret")))
+    assert restore(objects, "restored", pod) == "good"
     assert "restored in" in objects.job_log("try-now")
     assert "s3://backups/objects" in objects.raftstorage("status")
+    objects.sh("kubectl create job pack-now --from=cronjob/objects-raftstorage-pack")
+    assert "skipped" not in objects.job_log("pack-now")
 
     # The pod cannot start without its secret, so only the deadline ends the Job.
     objects.upgrade("--set backup.filesSecretName=missing --set backup.activeDeadlineSeconds=2")
@@ -88,7 +97,7 @@ def check_backup(objects: Release) -> None:
     assert objects.job_result("backup-now") == "DeadlineExceeded"
     objects.sh("kubectl delete job backup-now")
     objects.raftstorage("unsubscribe s3://backups/objects")
-    objects.upgrade("--set backup.to=")
+    objects.upgrade("--set backup.to= --set pack.days=0")
 
 
 def check_backup_volume(objects: Release) -> None:
