@@ -151,7 +151,8 @@ class Contender(Teller):
 
     async def _vote(self, works: Sequence[Transaction]) -> list[str]:
         """Vote in each database. If a reservation turns a vote back, withdraw the other vote and wait once."""
-        voters, has_waited = {}, False
+        voters: dict[SimClient, str] = {}
+        has_waited = False
         pairs = list(zip(self.clients, works, strict=True))
         for client, work in pairs:
             while not (address := await _send_vote(client, work, self._ticket)):

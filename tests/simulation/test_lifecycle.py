@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import multiprocessing
 from collections import Counter
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from tests.simulation.lifecycle.scenario import run_one
 from tests.simulation.mutants.lifecycle import CAUGHT
+from tests.simulation.sites.scenario import Outcome
 
 SEED_COUNT = 20
 #: Seeds in which a copy must continue although a recovery has changed the timeline id of its source.
@@ -16,19 +18,21 @@ RECOVERY_SEEDS = (149, 165, 295)
 #: Every mutant must be caught within this number of seeds.
 SEEDS = 200
 
+Run = Callable[..., Outcome]
+
 
 @pytest.fixture(scope="module")
-def run():
+def run() -> Iterator[Run]:
     """Run in a separate process, because a run patches client modules that threads of other tests may use."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         yield lambda *arguments: pool.apply(run_one, arguments)
 
 
 @pytest.mark.timeout(600)
-def test_copies_are_true_or_refuse(run):
+def test_copies_are_true_or_refuse(run: Run) -> None:
     outcomes = {seed: run(seed) for seed in (*range(SEED_COUNT), *RECOVERY_SEEDS)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
-    counts = sum((each.counts for each in outcomes.values()), Counter())
+    counts = sum((each.counts for each in outcomes.values()), Counter[str]())
     for what in (
         "refusals",
         "rollbacks",
@@ -44,6 +48,6 @@ def test_copies_are_true_or_refuse(run):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", CAUGHT)
-def test_every_mutant_is_caught(run, name):
+def test_every_mutant_is_caught(run: Run, name: str) -> None:
     known_seed, message = CAUGHT[name]
     assert any(message in run(seed, name).failure for seed in (known_seed, *range(SEEDS)))

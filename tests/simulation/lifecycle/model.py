@@ -56,7 +56,9 @@ class DatabaseModel:
             found = engine.reader.load_before(oid, next_tid(tid))
             if found is None or found[0] is None:
                 raise KeyError(oid)
-            data, blob = unwrap(found[0]), engine.reader.visible_header(oid + found[1]).blob
+            header = engine.reader.visible_header(oid + found[1])
+            assert header is not None
+            data, blob = unwrap(found[0]), header.blob
             if (blob and blob.crc32c) != (google_crc32c.value(data) if data.startswith(BLOB) else None):
                 raise Violation(f"{copy} of {self.name} has the wrong blob for {oid.hex()}")
             return data

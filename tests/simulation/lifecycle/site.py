@@ -17,6 +17,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service import shared
 from raftstorage.node.service.catalog import CatalogAdmin
+from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.tier_reader import TierReader
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.proto.databases import is_default_name, join_database
@@ -66,7 +67,7 @@ class Site:
         self._world = SiteWorld(world, self.address)
         self._directory = directory / f"site{number}"
         self.network = self.link = Network(self._world)
-        self.node = _Node(1, self.address, self._world, self.network, {1: self.address}, _NoChecker())
+        self.node = _Node(1, self.address, self._world, self.network, {1: self.address}, _NoChecker())  # type: ignore[arg-type]
         self.node.belong_to(f"{number:02x}" * 16)
         self.node.pack_wait_seconds, self.node.segment_bytes = pack_wait_seconds, 16 << 10
         self.node.blob_store = BucketClient(Bucket(self._world), self.address, lambda seconds: None)
@@ -108,6 +109,7 @@ class Site:
     def call_admin(self, method: str, request: Any) -> Any:
         """A mock of the transport of `Catalog`, which calls the node's handler directly."""
         node = self.node
+        assert isinstance(node.storage_servicer, StorageRouter) and node.loop is not None
         admin = CatalogAdmin(node.driver, node._identity.cluster_id, node.storage_servicer.services)
         if method != "ChangeDatabases":
             return admin.list_databases(Caller())

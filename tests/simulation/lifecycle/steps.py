@@ -135,7 +135,7 @@ class Steps:
         return changes | ({Z64: self._root(items + added)} if added else {})
 
     def _commit(self, changes: dict[str, Objects | None]) -> None:
-        """Commit in the given databases at once. None undoes a database's last transaction."""
+        """Commit in the given databases atomically. None undoes a database's last transaction."""
         extension, voted = {"number": next(self._numbers)}, []
         with ExitStack() as stack:
             for name, objects in changes.items():
@@ -247,6 +247,7 @@ class Steps:
                 self._record_refusal(name, saved[name], self._last(name), errors[name])
                 continue
             archive = backups.find_database(self._primary.cluster(name))
+            assert archive is not None
             model.check_backup(archive.store.name, self._last(name))
             self._check_mark("the backup", archive.manifest.keeps_garbage, self._has_mark(self._primary, name))
             if saved[name] not in self._history(name):
@@ -403,6 +404,7 @@ class Steps:
         if not self.follow():
             return
         self.commit()
+        assert self._secondary is not None
         for name in NAMES:
             old, new = self._primary.cluster(name), self._secondary.cluster(name)
             switch_over(old, new, self._primary.location(name), new_takeover_id())
@@ -424,6 +426,7 @@ class Steps:
         self._counts["failovers"] += 1
 
     def _swap_sites(self) -> None:
+        assert self._secondary is not None
         self._stop_followers()
         self._primary, self._secondary, self._volume = self._secondary, self._primary, None
         self._primary.disconnect()
