@@ -198,7 +198,7 @@ class WorkerPool:
         thread = self._idle.pop() if self._idle else WorkerThread()
         thread.is_abandoned = False
         thread.task = asyncio.current_task()
-        # The task that created this one may be waiting for it, so this task must not wait for its reservation.
+        # A parent task may be waiting for its child, so the child must not wait for the parent's reservation.
         if outer is not None and outer.is_open and holds_reservation(outer.task):
             thread.task = outer.task
         scope = _TransactionScope(thread.task)

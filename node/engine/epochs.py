@@ -17,7 +17,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import EPOCH_ID_BYTES, MAX_EPOCHS, Ancestry, Position, compare_epochs
 
 LEADER_ID_BYTES = 16
-#: The highest count that a source may report. It leaves room to go on counting in 64 bits.
+#: The highest count that a source may report. It leaves room to continue counting in 64 bits.
 MAX_PACK_STEPS = 1 << 62
 
 

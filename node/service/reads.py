@@ -45,7 +45,7 @@ MAX_PARKED = Amount(50_000, 32 << 20)
 #: Parked reads that have become ready are served for at most SLICE_SECONDS at a time. If all of them belong to
 #: sessions with a full send queue, they are retried after RETRY_SECONDS.
 SLICE_SECONDS, RETRY_SECONDS = 0.005, 0.005
-#: Maximum number of long reads that run for tenants at once in one database. Each holds its incomplete response.
+#: Maximum number of long reads that run concurrently for tenants in a database. Each holds a partial response.
 MAX_TENANT_LONG_READS = 4
 
 #: Maximum number of pending read barriers, in total and per session.
