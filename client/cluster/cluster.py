@@ -54,6 +54,7 @@ from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import InlineEventLoop
 from raftstorage.proto.util.text import sanitize_text
+from raftstorage.proto.util.threads import is_gevent_patched
 from raftstorage.proto.util.tracing import get_tracer
 
 from .addresses import FallbackName, check_embedded_name, parse_location
@@ -88,6 +89,7 @@ FEATURE_LEVEL_TIMEOUT_SECONDS = 5.0  # wait for the members to agree on a featur
 DELIVERY_TIMEOUT_SECONDS = 60.0  # wait for the invalidations of a committed transaction
 PUBLISH_INTERVAL_SECONDS = 1.0  # how often calls copy the cache statistics to the metrics
 YIELD_TIMEOUT_SECONDS = 1.0  # maximum wait for the event loop, which may have stopped, to start a call
+JOIN_TIMEOUT_SECONDS = 1.0  # maximum wait for the background threads when closing
 LEAVE_TIMEOUT_SECONDS = 1.0  # maximum wait for the daemon to say whether it exits when this client leaves
 _LOADS = frozenset({"load_before", "load_serial"})
 
@@ -371,6 +373,20 @@ class Cluster:
             if self._loop_ref is not None:
                 self._loop_ref.release()
             use.release()
+        self._join_threads()
+
+    def _join_threads(self) -> None:
+        """Wait briefly for the background threads to exit.
+
+        uWSGI forks without holding the GIL. If a remaining thread holds it at that moment, the workers hang.
+        """
+        if is_gevent_patched():  # these threads are then greenlets, or do not exist
+            return
+        deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
+        for thread in (self.invalidations.thread, *self._direct.dial_threads.copy().values()):
+            if thread is not None:
+                with suppress(RuntimeError):  # the thread has not started, or is the one that is closing
+                    thread.join(max(0.0, deadline - time.monotonic()))
 
     def _leave_daemon(self) -> AbstractContextManager[None]:
         """Return a context manager to close the streams in.

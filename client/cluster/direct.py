@@ -31,7 +31,7 @@ from raftstorage.proto.transport.http2 import (
 from raftstorage.proto.transport.sockets import close_after_fork, socket_for
 from raftstorage.proto.transport.tls import TlsError
 from raftstorage.proto.util.splice import field_header
-from raftstorage.proto.util.threads import is_gevent_patched, start_thread
+from raftstorage.proto.util.threads import Thread, is_gevent_patched, start_thread
 
 #: After a node refuses a direct stream or times out on one, wait this long before using direct streams to it
 #: again.
@@ -215,6 +215,8 @@ class DirectStreamPool:
         self._idle: list[DirectStream] = []  # the most recently used stream is last
         self._busy: set[DirectStream] = set()
         self._connecting: set[str] = set()  # addresses that a background thread is connecting to
+        #: By address: the latest thread that was started to connect.
+        self.dial_threads: dict[str, Thread] = {}
         self._reconnect_at: dict[str, float] = {}  # by address: earliest time to open another stream
         self._reuse_at: dict[str, float] = {}  # by address: earliest time to use a stream after a timeout
 
@@ -342,7 +344,7 @@ class DirectStreamPool:
         if address not in self._connecting and self._replica_needing_stream(address) is not None:
             self._connecting.add(address)
             try:
-                start_thread(partial(self._dial, address), "raftstorage-line")
+                self.dial_threads[address] = start_thread(partial(self._dial, address), "raftstorage-line")
             except RuntimeError:  # the interpreter is shutting down, or the thread limit is reached
                 self._connecting.discard(address)
 

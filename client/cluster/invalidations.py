@@ -112,13 +112,13 @@ class InvalidationQueue:
         self._failures = 0  # consecutive delivery failures
         self._error: BaseException | None = None
         self._closed = False
-        self._thread: threading.Thread | None = None
+        self.thread: threading.Thread | None = None
 
     def start(self, tid: bytes, name: str) -> None:
         """Start the background thread, which delivers the transactions after `tid`."""
         self.last = tid
-        self._thread = threading.Thread(target=self._run, name=f"{name}-invalidations", daemon=True)
-        self._thread.start()
+        self.thread = threading.Thread(target=self._run, name=f"{name}-invalidations", daemon=True)
+        self.thread.start()
 
     def accept(self, tid: bytes, oids: Sequence[bytes]) -> None:
         """Queue a transaction received from any stream. Duplicates from other streams are ignored."""

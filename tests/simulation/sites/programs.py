@@ -149,7 +149,7 @@ class Programs:
             return world.now
 
         def thread(target: Callable[[], object], name: str, daemon: bool) -> object:
-            return SimpleNamespace(start=lambda: self.current.start_thread(target))
+            return SimpleNamespace(start=lambda: self.current.start_thread(target), join=lambda timeout: None)
 
         waits = {name: getattr(threads, name) for name in ("Condition", "Event", "Lock", "RLock")}
         return {
