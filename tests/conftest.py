@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pytest
 from hypothesis import HealthCheck, settings
 from raftstorage.ops import local
+from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
 
 from tests.support.polling import pause_after_check
@@ -132,7 +133,7 @@ def _freeze_heap() -> None:
 @pytest.fixture(autouse=True)
 def _restore_credentials() -> Iterator[None]:
     """Restore the variables in which a command stores its credentials when it runs in the test's process."""
-    before = {name: os.environ.get(name) for name in (TLS_VARIABLE, TOKEN_VARIABLE)}
+    before = {name: os.environ.get(name) for name in (TLS_VARIABLE, TOKEN_VARIABLE, BACKUP_KEY_VARIABLE)}
     yield
     for name, value in before.items():
         if value is None:
