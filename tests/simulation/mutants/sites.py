@@ -12,6 +12,7 @@ from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.cluster.invalidations import Discontinuity, InvalidationQueue
 from raftstorage.client.errors import CommitLostInFailover, CommitOutcomeUnknown
+from raftstorage.node.engine.gaps import Gaps
 from raftstorage.node.engine.sites import Sites
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.ops.sites import fencing, promote, sources
@@ -40,8 +41,14 @@ def hides_that_a_pack_did_not_wait() -> AbstractContextManager[object]:
     return mock.patch.object(sources.ClusterSource, "events", without)
 
 
-def serves_snapshots_that_a_missed_pack_broke() -> AbstractContextManager[object]:
-    return mock.patch.object(Sites, "apply_missed_pack", lambda self, index, changes: None)
+@contextmanager
+def serves_snapshots_that_a_missed_pack_broke() -> Iterator[None]:
+    """The secondary site neither applies the pack nor records the packed transactions as a gap."""
+    with (
+        mock.patch.object(Sites, "apply_missed_pack", lambda self, index, changes: None),
+        mock.patch.object(Gaps, "with_transaction", lambda self, *arguments: self),
+    ):
+        yield
 
 
 def leaves_blobs_out() -> AbstractContextManager[object]:
@@ -135,9 +142,9 @@ MANY_SITES_MUTANTS = {
 }
 
 #: The mutants of the two-site simulator, each with the first seed that catches it.
-_CAUGHT = {
+_CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_that_a_pack_did_not_wait: 0,
-    serves_snapshots_that_a_missed_pack_broke: 5,
+    serves_snapshots_that_a_missed_pack_broke: 8,
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
@@ -145,7 +152,7 @@ _CAUGHT = {
     collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
-    hides_a_failover_from_transactions: 14,
+    hides_a_failover_from_transactions: 24,
     reports_an_unknown_outcome_as_lost: 0,
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
