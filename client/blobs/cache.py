@@ -410,7 +410,7 @@ def _check_cluster_marker(
     if recorded != cluster_id and not (marker.exists() and marker.read_text().strip() in timelines):
         raise WrongCluster(
             f"the blob directory {base} holds blobs of another database (id {recorded}, not {cluster_id}). A "
-            "restored or re-created database has a new id: configure a new directory, and leave this one as it is"
+            "restored or re-created database has a new id: configure a new directory, and keep the old directory"
         )
 
 
