@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 FILE = ROOT / "ops" / "image" / "Containerfile"
-NAME = "docker.io/library/raftstorage:0.2.0"
+NAME = "docker.io/library/raftstorage:0.3.0"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>

@@ -169,7 +169,7 @@ def test_drill_targets_one_of_several_clusters_in_a_release(helm: str, tmp_path:
     names = ["orders", "stock"]
     chart = tmp_path / "site"
     shutil.copytree(CHART, chart / "charts" / "raftstorage")
-    needed = [{"name": "raftstorage", "version": "0.2.0", "alias": name} for name in names]
+    needed = [{"name": "raftstorage", "version": "0.3.0", "alias": name} for name in names]
     about = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": needed}
     (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
     manifests = parse(template(helm, [f"{name}.drill.enabled=true" for name in names], chart=chart))
