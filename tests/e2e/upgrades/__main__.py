@@ -17,6 +17,7 @@ def main(
     old: Annotated[Path, typer.Argument(help="Checkout of the old release, with its .venv.")],
     new: Annotated[Path, typer.Argument(help="Checkout of the new release, with its .venv.")] = ROOT,
     tls: Annotated[bool, typer.Option("--tls", help="Use TLS for nodes and clients.")] = False,
+    jobs: Annotated[bool, typer.Option("--jobs", help="Back up, offload and replicate with OLD.")] = False,
     clients: Annotated[int, typer.Option(min=1, help="Clients per release.")] = 2,
     commits: Annotated[int, typer.Option(min=1, help="Commits per release between two steps.")] = 20,
     seed: Annotated[int, typer.Option(help="Seed of the workload.")] = 0,
@@ -25,9 +26,12 @@ def main(
 
     Pass the same checkout twice to measure client waits for a rolling restart without an upgrade.
     """
+    if tls and jobs:
+        raise typer.BadParameter("--jobs cannot be combined with --tls, because the secondary site has no TLS")
+    plan = Plan(Release.of(old), Release.of(new), tls, clients, commits, seed, jobs=jobs)
     logging.getLogger("raftstorage").setLevel(logging.ERROR)  # clients warn about every unreachable node
     with tempfile.TemporaryDirectory(prefix="upgrades-") as directory:
-        print(run(Plan(Release.of(old), Release.of(new), tls, clients, commits, seed), Path(directory), print))
+        print(run(plan, Path(directory), print))
 
 
 if __name__ == "__main__":

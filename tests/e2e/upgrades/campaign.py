@@ -20,6 +20,7 @@ from tests.e2e.membership import eventually, transfer_leadership, wait_until_set
 from tests.e2e.nemesis.clients import Workload
 from tests.e2e.released import Release
 from tests.e2e.upgrades.clients import BLOB, Task, TransactionTiming, content
+from tests.e2e.upgrades.jobs import Jobs
 from tests.e2e.upgrades.processes import MixedCluster, WorkloadProcess
 from tests.simulation.checks import CheckCounts
 from tests.simulation.history import History
@@ -36,7 +37,7 @@ class Plan:
     """Parameters of a run.
 
     Each release's clients make `commits` commits between two steps. With `back`, the nodes are also downgraded, as
-    far as the feature level allows.
+    far as the feature level allows. With `jobs`, the old release also backs up, offloads and replicates.
     """
 
     old: Release
@@ -46,6 +47,7 @@ class Plan:
     commits: int = 20
     seed: int = 0
     back: bool = True
+    jobs: bool = False
 
 
 @dataclass
@@ -173,12 +175,16 @@ def run(plan: Plan, directory: Path, log: Log) -> Report:
     assert levels[0] <= levels[1], f"{new.name} is too old for what {old.name} writes"
     rng = random.Random(plan.seed)
     with contextlib.ExitStack() as stack:
-        cluster = MixedCluster(old, tls=plan.tls, directory=directory / "cluster")
+        store = directory / "store"
+        store.mkdir()
+        options = {"blob_store": str(store)} if plan.jobs else {}
+        cluster = MixedCluster(old, tls=plan.tls, directory=directory / "cluster", **options)
         if cluster.certificates is not None:
             shown = {TLS_VARIABLE: str(cluster.certificates.operator)}
             stack.enter_context(mock.patch.dict(os.environ, shown))
         stack.enter_context(cluster)
         witness, blobs = _prepare_objects(cluster.addresses, rng)
+        jobs = Jobs(stack, old, cluster.addresses, store, directory) if plan.jobs else None
         workloads = []
         for number, release in enumerate((old, new), 1):
             made = witness.objects
@@ -207,6 +213,8 @@ def run(plan: Plan, directory: Path, log: Log) -> Report:
             assert not twice, f"oids {twice} were allocated twice"
             witness.objects.allocated_oids |= seen.made
             turns.append((workload.release, seen.turns))
+        if jobs is not None:
+            log(jobs.check(TIMEOUT_SECONDS))
         campaign.same()
         checked = witness.check()
         _check_blobs(cluster.addresses, witness.history, directory / "blobs")

@@ -19,10 +19,10 @@ class MixedCluster(LocalCluster):
     """A cluster in which node i is started with `releases[i]`."""
 
     def __init__(
-        self, release: Release, *, nodes: int = 3, tls: bool = False, directory: Path | None = None
+        self, release: Release, *, nodes: int = 3, tls: bool = False, directory: Path | None = None, **options: str
     ) -> None:
         self.releases = [release] * nodes
-        super().__init__(nodes, directory, tls=tls)
+        super().__init__(nodes, directory, tls=tls, options=options)
 
     def python(self, i: int) -> str:
         return self.releases[i].python
