@@ -12,7 +12,7 @@ from raftstorage.proto import admin_pb2 as pb
 
 from .databases import DatabaseSummary, has_names, summarize_databases
 from .findings import Finding, Health, assess_health, diagnose
-from .status import SHORT_ID_LENGTH, NodeStatus, leader_of
+from .status import SHORT_ID_LENGTH, NodeStatus, find_common_timeline, leader_of
 from .upkeep import find_upkeep_source, list_notices
 
 #: Rates are averaged over a window of this many seconds.
@@ -121,6 +121,8 @@ class Overview:
     jobs: Sequence[list[str]] = ()
     job_columns: tuple[Column, ...] = JOB_COLUMNS
     notices: Sequence[str] = ()
+    #: The timeline id, as `raftstorage status` shows it. Empty unless the nodes agree on it.
+    timeline: str = ""
 
 
 def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
@@ -152,6 +154,7 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
         databases=[format_database(each) for each in databases] if has_names(databases) else [],
         jobs=format_jobs(statuses),
         notices=list_notices(statuses),
+        timeline=find_common_timeline(statuses),
     )
 
 

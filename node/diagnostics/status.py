@@ -62,6 +62,12 @@ def group_by_timeline(statuses: Sequence[NodeStatus]) -> dict[tuple[str, str], l
     return found
 
 
+def find_common_timeline(statuses: Sequence[NodeStatus]) -> str:
+    """Return the nodes' timeline id, or an empty string if they have none or several."""
+    names = [name for _, name in group_by_timeline(statuses)]
+    return names[0] if len(names) == 1 else ""
+
+
 def _timeline_id(reply: pb.StatusReply, statuses: Sequence[NodeStatus]) -> str:
     """Return a node's timeline id. Its leader's id is preferred, because a lagging node may have an outdated
     id.

@@ -25,7 +25,7 @@ from raftstorage.node.diagnostics.overview import (
     format_jobs,
     format_size,
 )
-from raftstorage.node.diagnostics.status import NodeStatus, group_by_timeline, has_quorum, leader_of
+from raftstorage.node.diagnostics.status import NodeStatus, find_common_timeline, has_quorum, leader_of
 from raftstorage.node.diagnostics.upkeep import find_upkeep_source, is_overdue, list_notices
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
@@ -367,8 +367,8 @@ def hold_as_json(hold: pb.Hold) -> dict[str, Any]:
 
 def print_status_table(statuses: Sequence[NodeStatus], console: Console) -> None:
     """Print the headline and the table of `raftstorage status`."""
-    names = [name for _, name in group_by_timeline(statuses)]
-    title = "RaftStorage cluster" + (f", timeline {names[0]}" if len(names) == 1 else "")
+    timeline = find_common_timeline(statuses)
+    title = "RaftStorage cluster" + (f", timeline {timeline}" if timeline else "")
     replies = [status.reply for status in statuses if status.reply is not None]
     if versions := sorted({reply.version for reply in replies if reply.version}):
         title += f", version {' and '.join(versions)}"

@@ -44,6 +44,14 @@ def event_summaries(seen: Overview) -> list[tuple[str, str, list[int]]]:
     return [(event.ago, event.text, event.by) for event in seen.events]
 
 
+def test_the_timeline_is_shown_only_if_the_nodes_agree() -> None:
+    statuses = [make_status(1), make_status(2, leader=2)]
+    statuses[0].reply.history = statuses[1].reply.history = "a1"
+    assert build_overview(statuses, NOW).timeline == "a1"
+    statuses[1].reply.history = "b2"
+    assert build_overview(statuses, NOW).timeline == ""
+
+
 def test_statistics_and_rows_of_a_healthy_cluster() -> None:
     seen = build_overview(
         [make_status(3), make_status(1, commits=[0, 0, 5, 5, 5, 5, 5]), make_status(2, commits=[9])], NOW
