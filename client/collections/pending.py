@@ -25,8 +25,11 @@ class PendingMembers:
         for member in members:
             self._record(member)
 
+    def __contains__(self, member: object) -> bool:
+        return id(member) in self._identities
+
     def add(self, member: Any) -> None:
-        if id(member) not in self._identities:
+        if member not in self:
             self._record(member)
             self.members.append(member)
 
