@@ -14,12 +14,18 @@ from typing import Any
 def is_tree(value: object) -> bool:
     """Return whether `value` is a BTree or TreeSet, or an interior node of such a tree."""
     cls: type = type(value)
-    return _is_tree_class(cls)
+    return is_tree_class(cls)
 
 
 @lru_cache(1024)
-def _is_tree_class(cls: type) -> bool:
+def is_tree_class(cls: type) -> bool:
     return hasattr(cls, "max_leaf_size")
+
+
+def find_inline_leaf(obj: Any) -> Any:
+    """Return the leaf that is part of the record of a BTree node that was just pickled, or None."""
+    leaf = getattr(obj, "_firstbucket", None) if is_tree(obj) else None
+    return leaf if leaf is not None and leaf._p_oid is None else None
 
 
 def has_lost_leaf(obj: Any) -> bool:

@@ -6,6 +6,10 @@ New objects are discovered by pickling the objects that refer to them, so the wo
 2. Pickle the application's objects. A collection that is discovered here indexes its members.
 3. Repeat both steps for objects that were registered meanwhile, or whose index state is newer than their record.
 4. Pickle the index nodes, which no longer change.
+
+A BTree node pickles its only leaf inline if the leaf has no oid. Below the root, another node refers to that leaf
+too, and may give it an oid later. The first node is then pickled again, or the tree would have two copies of the
+leaf: one for lookups, and one for iteration.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..zodb import POSException, blob
+from .btrees import find_inline_leaf
 from .error_context import foreign_object_error, format_object
 from .field_defaults import release_defaults
 from .index_update import IndexingConnection
@@ -54,8 +59,17 @@ class ChangeSerializer:
         self._store = store
         self._stored = stored
         self._modified = connection.index_state.modified
+        self._inline_parents: dict[int, Any] = {}  # BTree nodes, by the identity of the leaf in their record
 
     def run(self) -> None:
+        try:
+            self._serialize_all()
+        except BaseException:
+            for parent in self._inline_parents.values():  # the next run may give their leaves an oid
+                parent._p_changed = True
+            raise
+
+    def _serialize_all(self) -> None:
         connection, registered = self._connection, self._registered
         discovered = connection.writer.new_objects
         discovered.clear()
@@ -92,7 +106,15 @@ class ChangeSerializer:
         if is_collection(obj):
             connection.indexing.update_from([obj], 0)  # adds the members of a collection that was just discovered
             connection.indexing.forbid_replay()  # only this transaction knows a new declaration
+        self._write(obj)
+        if (parent := self._inline_parents.get(id(obj))) is not None:
+            self._write(parent)
+
+    def _write(self, obj: Any) -> None:
+        connection, oid = self._connection, obj._p_oid
         record = connection.index_state.serialize(obj)
+        if (leaf := find_inline_leaf(obj)) is not None:
+            self._inline_parents[id(leaf)] = obj
         release_defaults(obj)
         if connection.strict_checker is not None:
             connection.strict_checker.record_store(obj)
