@@ -64,9 +64,25 @@ def merge_member_states(
     elif resolve is None:
         return None
     else:
-        state = resolve(old, theirs, ours)
+        state = _resolve_with_backlinks(resolve, old, theirs, ours)
         old, theirs, ours = read()  # read the states again, because `resolve` may have modified them
     return _merge_index_state(state, old, theirs, ours)
+
+
+def _resolve_with_backlinks(resolve: Callable[..., Any], *states: Any) -> Any:
+    """Call `_p_resolveConflict`, and keep the object's backlinks, which its class does not know about.
+
+    Raises ConflictError if one transaction has added a backlink, because the other has not followed it.
+    """
+    old, theirs, ours = (
+        {name: attributes[name] for name in (PART_OF, WANTED_BY) if name in attributes}
+        for attributes in map(attributes_in, states)
+    )
+    if not old == theirs == ours:
+        raise POSException.ConflictError("a collection has started to track the object")
+    state = resolve(*states)
+    attributes_in(state).update(old)
+    return state
 
 
 def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> State | None:
@@ -78,9 +94,7 @@ def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> 
     if not before.keys() == entries_theirs.keys() == entries_ours.keys():
         return None
     changed_theirs, changed_ours = _changed_attributes(old, theirs), _changed_attributes(old, ours)
-    for changed, side in ((changed_theirs, theirs), (changed_ours, ours)):
-        if any(state.get(name) != side.get(name) for name in changed & {PART_OF, WANTED_BY}):
-            return None  # `_p_resolveConflict` dropped a backlink, which the member's class does not know about
+    changed = changed_theirs | changed_ours | _changed_attributes(old, state)  # `resolve` may derive attributes
     merged_entries: dict[int, IndexEntries] = {}
     for collection, old_entries in before.items():
         reindexed_theirs, reindexed_ours = (
@@ -89,7 +103,7 @@ def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> 
         )
         if reindexed_theirs & reindexed_ours:
             return None
-        for name in changed_theirs | changed_ours:
+        for name in changed:
             values = [each.get(name, _MISSING) for each in (state, theirs, ours)]
             indexes = indexes_on(name, old_entries)
             if not indexes and (TEXT_INDEX not in old_entries or all(isinstance(each, Number) for each in values)):
@@ -102,7 +116,7 @@ def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> 
                 (name in changed_theirs and name in changed_ours)
                 or not _is_same(values[0], kept)
                 or reindexed & {*indexes, TEXT_INDEX}
-                or (not reindexed and _may_be_indexed_container(kept, other[collection].get(name)))
+                or _may_be_indexed_container(kept, other[collection].get(name))
             ):
                 return None
         merged_entries[collection] = merge_entries(
@@ -239,7 +253,11 @@ class ConflictResolver:
                     return tuple(states.read(record)[1] for record in (old, theirs, data))
 
                 found = read()
-                state = merge_member_states(read, resolve) if any(map(is_member, found)) else resolve(*found)
+                state = (
+                    merge_member_states(read, resolve)
+                    if any(map(is_member, found))
+                    else _resolve_with_backlinks(resolve, *found)
+                )
                 if state is not None:
                     return _dump_record(meta, state)
         # Report every failure as a ConflictError, the only error that the application can retry.
