@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import transaction
 from raftstorage.proto.records import may_have_attribute
 
+from ..zodb import POSException
 from .commit_plan import CommitPlan
 from .index_state import (
     PART_OF,
@@ -52,12 +53,15 @@ class UndoneRecord(NamedTuple):
 
 
 def plan_indexes(
-    database: DatabaseContext, members: Sequence[StoredMember], undone: Sequence[UndoneRecord] = ()
+    database: DatabaseContext,
+    members: Sequence[StoredMember],
+    undone: Sequence[UndoneRecord] = (),
+    deleted: Sequence[bytes] = (),
 ) -> tuple[CommitPlan, set[bytes]]:
     """Return the plan that applies the changes of `members` to the latest indexes.
 
     `undone` has the records that an undo has already stored. Such a record is stored again if its entries
-    were computed under an earlier declaration.
+    were computed under an earlier declaration. `deleted` has the collections whose creation is undone.
 
     The second result has the oids that a new plan would replace: a conflict on one of them can be replayed.
     """
@@ -69,13 +73,16 @@ def plan_indexes(
         for stored in [*members, *_find_other_owners(latest, members, undone)]:
             for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
                 deltas.setdefault(collection, []).append(delta)
-        if not deltas:
+        if not deltas and not deleted:
             return CommitPlan({}, {}), set()
         if undone:
             _stage_undone_records(latest, undone)
         for number, changes in deltas.items():
             _update_collection(latest, number, changes, is_undo=bool(undone))
-        _check_removals(latest, deltas, is_undo=bool(undone))
+        # A commit has already checked its own members, at the time of each removal.
+        _check_removals(latest, deltas, checked=() if undone else members)
+        for oid in deleted:
+            _require_no_members(latest, oid)
         plan, known = latest.changes().build_plan(), {each.oid: each.record for each in undone}
         plan = CommitPlan(
             {oid: each for oid, each in plan.records.items() if known.get(oid) != each.data}, plan.checks
@@ -156,17 +163,39 @@ def _update_collection(
     collection.update_indexes(changes, checks_references=False)
 
 
-def _check_removals(latest: IndexingConnection, deltas: dict[int, list[IndexDelta]], *, is_undo: bool) -> None:
-    """Raise StillReferred if a removed member is referenced after all deltas, whose original order is unknown."""
-    # A commit has already checked its own members, at the time of each removal.
-    checked = (
-        () if is_undo else {int.from_bytes(each[0]._p_oid) for changes in deltas.values() for each in changes}
-    )
+def _check_removals(
+    latest: IndexingConnection, deltas: dict[int, list[IndexDelta]], *, checked: Sequence[StoredMember]
+) -> None:
+    """Raise StillReferred if a removed member is referenced after all deltas, whose original order is unknown.
+
+    References from the `checked` members are ignored, unless another transaction has changed those members.
+    """
+    ignored = {
+        int.from_bytes(each.oid)
+        for each in checked
+        if each.earlier is None or each.earlier == load_record(latest, each.oid)
+    }
     for number, changes in deltas.items():
         collection = latest.indexing.collection(number)
         for member, before, after in changes:
             if collection is not None and before is not None and after is None:
-                collection.require_unreferenced(member, checked)
+                collection.require_unreferenced(member, ignored)
+
+
+def _require_no_members(latest: IndexingConnection, oid: bytes) -> None:
+    """Raise UndoError if a collection that the undo deletes has members that the undo does not remove."""
+    number = int.from_bytes(oid)
+    index_set = latest.indexing.collection(number).index_set()
+    # The members of a copy that ZODB made have no entries for it, so the undo has not removed them.
+    if any(number in entries_of(member) for member in index_set.members.values()):
+        raise POSException.UndoError(
+            "the undo would delete this collection with members that later transactions added. Undo those "
+            "transactions too, or remove the members",
+            oid,
+        )
+    for counter in index_set.counts:  # conflict with a concurrent `add`
+        counter._p_activate()
+        latest.read_set.add_exclusive(counter)
 
 
 def _refresh_entries(collection: Any, number: int, member: Any) -> IndexEntries:

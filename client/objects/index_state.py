@@ -30,6 +30,7 @@ from raftstorage.proto.records import may_have_attribute
 
 from ..zodb import POSException
 from ..zodb.pickles import PROTOCOL, PeekableBytes
+from .record_graph import read_placeholder_state
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader
@@ -179,7 +180,11 @@ def entries_in_record(connection: ObjectReader, oid: bytes, record: bytes | None
     """Return the index entries in a record, by collection id."""
     if record is None or not may_have_attribute(record, INDEXED):
         return {}
-    return entries_in_state(connection.reader.load_state(record), int.from_bytes(oid))
+    try:
+        state = connection.reader.load_state(record)
+    except POSException.POSKeyError:  # Unpickling needs an uncommitted object, for example to hash it.
+        state = read_placeholder_state(record)
+    return entries_in_state(state, int.from_bytes(oid))
 
 
 def load_entries(connection: ObjectReader, oid: bytes) -> dict[int, IndexEntries]:

@@ -15,6 +15,7 @@ from ..zodb import POSException
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader
+    from .mvcc import Snapshot
 
 #: The number of records to prefetch per round trip.
 PREFETCH_BATCH_SIZE = 1000
@@ -40,7 +41,7 @@ def read_edges(record: bytes) -> Edges:
     return Edges(children, parents)
 
 
-def load_record(connection: ObjectReader, oid: bytes) -> bytes | None:
+def load_record(connection: ObjectReader | Snapshot, oid: bytes) -> bytes | None:
     """Return the record that `connection` sees, or None if the object does not exist."""
     try:
         return connection.load(oid)[0]

@@ -1,4 +1,4 @@
-"""Says whether an object or a record is a collection, an index node or a blob."""
+"""Says whether an object or a record is a collection, an index node, a BTree or a blob."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftstorage.proto.records import RecordClass, may_have_attribute, record_class
 
 from ..zodb import Broken, blob
+from .btrees import is_tree_class
 from .index_state import INDEX_MODULE, attributes_in
 from .record_graph import read_placeholder_state
 
@@ -53,6 +54,12 @@ def is_index_record(record: bytes | None) -> bool:
     """Return whether a record holds an index node."""
     found = record_class(record or b"")
     return found is not None and found.module == INDEX_MODULE
+
+
+def is_tree_record(record: bytes | None, classes: ClassResolver) -> bool:
+    """Return whether a record holds the root or an interior node of a BTree whose class is available."""
+    cls = resolve_class(record_class(record or b""), classes)
+    return cls is not None and is_tree_class(cls)
 
 
 def is_blob(record: bytes, classes: ClassResolver) -> bool:

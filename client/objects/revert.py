@@ -25,7 +25,7 @@ from .index_state import (
 )
 from .mvcc import current_serial
 from .record_graph import iter_prefetched, load_record, traverse
-from .record_kinds import is_blob, is_index_record
+from .record_kinds import is_blob, is_index_record, is_tree_record
 from .revert_plan import RevertPlan, RevertRefused, SharedPolicy, describe_object, describe_shared, plan_revert
 
 if TYPE_CHECKING:
@@ -85,6 +85,7 @@ def apply_plan(
             changes.put(oid, record, file, current_serial(connection, oid))
             on_object()
         connection.invalidate(changed)
+        _forbid_changes_to_leaves(connection, changed)
         for oid, earlier in members.items():
             restored = _members_of(connection, oid)
             _drop_members(connection, oid, earlier - restored)
@@ -111,6 +112,19 @@ def _forbid_concurrent_changes(connection: IndexingConnection, collection: bytes
         return (each for each in references(record) if each not in members)
 
     traverse([collection], visit, connection)
+
+
+def _forbid_changes_to_leaves(connection: IndexingConnection, written: Iterable[bytes]) -> None:
+    """Conflict with changes below reverted BTree nodes. Lookups would miss a key in the wrong leaf."""
+
+    def visit(oid: bytes) -> Iterable[bytes]:
+        record = load_record(connection, oid) or b""
+        children = references(record) if is_tree_record(record, connection.db().classes) else []
+        for child in iter_prefetched(children, connection):
+            _require_current(connection, child)
+        return children
+
+    traverse(written, visit)
 
 
 def _forbid_changes_to_containers(

@@ -15,6 +15,7 @@ from .change_serializer import ChangeSerializer, SerializingConnection, release_
 from .commit_plan import CommitPlan, PendingRecord
 from .error_context import explain_conflicts, record_own_commit
 from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, find_index_nodes, plan_indexes
+from .record_graph import load_record
 from .record_kinds import is_collection_record, is_index_record
 from .savepoint_store import SavepointState, SavepointStore
 
@@ -164,7 +165,7 @@ class TransactionChanges:
         members = []
         for oid in sorted(plan.replayable):
             if (record := plan.records.get(oid)) is not None:  # otherwise the change was rolled back
-                earlier = None if record.serial == Z64 else connection.snapshot.load(oid)[0]
+                earlier = None if record.serial == Z64 else load_record(connection.snapshot, oid)
                 members.append(StoredMember(oid, record.data, earlier))
         indexes, nodes = plan_indexes(connection.db(), members)
         # A collection must stay as this transaction saw it. A check of its latest revision must not replace that.

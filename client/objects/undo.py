@@ -15,6 +15,7 @@ from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_count
 
 from ..zodb import POSException
+from .btree_undo import require_ordered_trees
 from .error_context import MEMBERS_STEP, find_route, format_object, format_route
 from .history import undo_id
 from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, plan_indexes
@@ -87,6 +88,8 @@ def undo(
         if root_tids and not _exists(storage, Z64, min(root_tids)):
             raise POSException.UndoError("Can't undo the creation of the root object", Z64)
         tid = None
+        if snapshot.features.can_edit_pending:
+            require_ordered_trees(database, storage, data, changed)
         if restore_check is not None:
             restore_check.run()
         others = vote_undo(database, snapshot, data, list(changed)) if recomputes else storage.tpc_vote(data) or ()
@@ -145,12 +148,12 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
     """Recompute the indexes for an undo that skipped index records, then vote.
 
     Returns the oids that the transaction changes in addition to `oids`. Raises UndoError if the undo would change
-    a collection's declaration or violate one of its constraints.
+    a collection's declaration, violate one of its constraints, or delete it with members that were added later.
     """
     storage = snapshot.storage
     snapshot.advance(sync=True)
     snapshot.prefetch(oids)
-    members, undone = [], []
+    members, undone, deleted = [], [], []
     for oid in oids:
         record = storage.get_pending_record(oid, data)
         try:
@@ -162,13 +165,15 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
                 "the transaction changed the declaration of a collection: apply the earlier declaration instead",
                 oid,
             )
+        if now and not record and is_collection_record(now, database.classes):
+            deleted.append(oid)
         members.append(StoredMember(oid, record, now))
         if record and not may_have_blob(record):
             undone.append(UndoneRecord(oid, record, None, current_serial(snapshot, oid)))
     began = time.monotonic()
     while True:
         try:
-            plan, indexes = plan_indexes(database, members, undone)
+            plan, indexes = plan_indexes(database, members, undone, deleted)
         # NotUnique, StillReferred, a value that cannot be indexed, or a collection whose class is missing
         except (ValueError, TypeError, POSException.StateLoadError) as error:
             raise POSException.UndoError(str(error)) from error

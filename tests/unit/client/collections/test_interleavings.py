@@ -144,3 +144,100 @@ def test_a_unique_index_can_be_a_foreign_key(connection, things, other, is_concu
         connection.sync()
     with pytest.raises(StillReferred):
         commit(connection) if is_concurrent else things.remove(0)
+
+
+def test_a_replay_sees_a_new_reference_from_a_member_that_both_changed(connection, things, other):
+    orders = connection.root.orders = Collection(Thing, indexes=["thing", each("tags")], protects=["thing"])
+    order = orders.add(Thing(thing=things[0], tags=PersistentList()))
+    order.thing = None
+    commit(connection)
+    other.sync()
+    other.get(order._p_oid).thing = other.root.first
+    commit(other)
+    order.tags.append("new")
+    things.remove(0)
+    with pytest.raises(StillReferred):
+        commit(connection)
+
+
+def test_undoing_the_creation_of_a_collection_keeps_later_members(connection, things):
+    db = connection.db()
+    created = db.storage.lastTransaction()
+    things.add(Thing(number=9))
+    added = commit(connection)
+    with pytest.raises(UndoError, match="later transactions added"):
+        db.undo(created)
+    db.undo(added, created)
+    db.undo(db.storage.lastTransaction())
+    connection.sync()
+    assert len(things) == 4
+
+
+class Label(Thing):
+    def __hash__(self):
+        return hash(self.name)
+
+
+def test_replay_and_redo_of_a_member_that_cannot_be_unpickled_alone(connection, things, other):
+    other.root.things.update(Thing(number=n) for n in range(10, 200))
+    commit(other)
+    things.add(Thing(number=9, labels={Label(name="new")}))
+    db = connection.db()
+    db.undo(commit(connection))
+    db.undo(db.storage.lastTransaction())
+    connection.sync()
+    assert [label.name for label in things[9].labels] == ["new"]
+
+
+def test_replay_of_a_member_that_a_revert_has_recreated(connection, things, other):
+    things.add(Thing(number=9))
+    connection.db().undo(tid := commit(connection))
+    connection.sync()
+    other.root.things.update(Thing(number=n) for n in range(10, 200))
+    commit(other)
+    with connection.db().at(tid) as past:
+        things.add(connection.revert(past.root.things[9]))
+    commit(connection)
+    assert 9 in things
+
+
+class Stock(Thing):
+    def _p_resolveConflict(self, old, theirs, ours):
+        count = theirs["count"] + ours["count"] - old["count"]
+        return {"number": old["number"], "count": count, "value": "available" if count else "sold out"}
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_merge_keeps_derived_attributes_indexed_and_members_protected(connection, things, orders, other, count):
+    orders.add(Thing(thing=things.add(Stock(number=9, count=count, value="available"))))
+    commit(connection)
+    other.sync()
+    other.root.things[9].count -= 1
+    commit(other)
+    things[9].count -= 1
+    with pytest.raises(ConflictError if count == 2 else StillReferred):
+        commit(connection)
+        things.remove(9)
+
+
+class AppendOnlyList(PersistentList):
+    def _p_resolveConflict(self, old, theirs, ours):
+        return {**ours, "data": theirs["data"] + ours["data"][len(old["data"]) :]}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("is_tracked", [False, True])
+def test_assigning_a_list_conflicts_with_a_change_of_it(connection, things, other, order, is_tracked):
+    things[0].drafts = AppendOnlyList()
+    if is_tracked:
+        things.declare(key="number", indexes=[each("tags"), each("drafts")])
+    commit(connection)
+    things.rebuild()
+    connection.sync()
+    other.sync()
+    other.root.first.drafts.append("new")
+    things[0].tags = things[0].drafts
+    winner, loser = (connection, other)[::order]
+    commit(winner)
+    with pytest.raises(ConflictError):
+        commit(loser)
