@@ -51,9 +51,11 @@ class _Reservation:
     """One entry of the queue. See `Reserve` in storage.proto.
 
     Attributes:
+        bit: A power of two that no other reservation in the queue has.
         deadline: When the reservation is removed, whether it is queued or holding.
         reply: Responds to the request that is waiting for the grant, if there is such a request.
-        blockers: The overlapping reservations with a lower ticket.
+        blockers: The bits of the overlapping reservations with a lower ticket. A mask needs about as much memory
+            as one oid, whereas the sets of a full queue would need as much as all of MAX_RESERVATIONS.
     """
 
     id: bytes
@@ -64,10 +66,11 @@ class _Reservation:
     is_for_vote: bool
     hold_seconds: float
     queued_at: float
+    bit: int
     deadline: float
     reply: Reply | None = None
     is_holding: bool = False
-    blockers: set[_Reservation] = field(default_factory=set)
+    blockers: int = 0
 
     @property
     def memory_bytes(self) -> int:
@@ -185,6 +188,7 @@ class ReservationQueue:
         limit = self._policy.max_hold_seconds
         # Ignore tickets that no clock can have produced: counting on from them would soon exceed LAST_TICKET.
         latest = max((each.ticket for each in self.entries.values() if each.ticket < LAST_TICKET // 2), default=0)
+        used_bits = sum(each.bit for each in self.entries.values())
         entry = _Reservation(
             request.id,
             owner,
@@ -194,6 +198,7 @@ class ReservationQueue:
             request.for_vote,
             hold_seconds=min(request.hold_ms / 1000, limit),
             queued_at=now,
+            bit=~used_bits & (used_bits + 1),  # the lowest free bit
             deadline=now + min(request.wait_ms / 1000, MAX_WAIT_FACTOR * limit),
         )
         for other in self.entries.values():
@@ -202,19 +207,20 @@ class ReservationQueue:
                 continue
             earlier, later = (other, entry) if other.ticket < entry.ticket else (entry, other)
             if not later.is_holding and earlier.overlaps(later.written, later.checked):
-                later.blockers.add(earlier)
+                later.blockers |= earlier.bit
         self.entries[entry.id] = entry
         self._usage.add(entry.memory_bytes)
         return entry
 
     def _remove(self, ended: list[_Reservation], now: float) -> None:
+        ended_bits = sum(each.bit for each in ended)
+        for entry in self.entries.values():
+            entry.blockers &= ~ended_bits
         for entry in ended:
             del self.entries[entry.id]
             self._usage.remove(entry.memory_bytes)
             if entry.reply is not None:
                 entry.reply(pb.Event(failure=busy("the reservation was not granted in time; continue without it")))
-        for entry in self.entries.values():
-            entry.blockers.difference_update(ended)
         self.grant_ready(now)
 
     def _is_being_written(self, oids: frozenset[bytes]) -> bool:

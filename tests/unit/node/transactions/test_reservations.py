@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from itertools import count
 
 import pytest
@@ -260,3 +261,17 @@ def test_the_queue_agrees_with_a_model_that_recomputes_every_wait(leader, number
         probe = pb.Reserve(written=oids(written), checked=oids(checked), ticket=step, for_vote=True)
         holders = [each.request for each in deadlines if expected[each] == "granted"]
         assert leader.blocks(written, checked, step) == any(must_wait(probe, each) for each in holders)
+
+
+def test_overlapping_reservations_need_no_more_memory_than_unrelated_ones():
+    def measure(letters):
+        leader = Leader()
+        tracemalloc.start()
+        try:
+            for letter in letters:
+                leader.reserve(letter)
+            return tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+
+    assert measure("a" * 128) < 1.2 * measure(map(chr, range(128)))
