@@ -18,6 +18,7 @@ import sys
 import threading
 import webbrowser
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,7 @@ from flask import Flask, Response, redirect, render_template, request, url_for
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
 from raftstorage.proto.tids import parse_oid, parse_point_in_time, parse_tid
 
 from .source import NotFound, ReferenceIndex, Source
@@ -76,7 +78,7 @@ def create_app(source: Source) -> Flask:
         ("/style.css", style),
     ):
         app.add_url_rule(rule, page.__name__, page, methods=["GET"])
-    for error in (NotFound, ValueError, POSException.POSError, OSError):
+    for error in (NotFound, ValueError, POSException.POSError, OSError, MemoryError):
         app.register_error_handler(error, render_error)
     app.register_error_handler(404, render_not_found)
     return app
@@ -109,6 +111,8 @@ def style() -> Response:
 
 
 def render_error(error: Exception) -> Any:
+    if isinstance(error.__cause__ or error, MemoryError):
+        return render_template("problem.html", problem=OUT_OF_MEMORY), 500
     status = 404 if isinstance(error, NotFound) else 400 if isinstance(error, ValueError) else 500
     return render_template("problem.html", problem=str(error) or type(error).__name__), status
 
@@ -181,6 +185,26 @@ def _peer_uid(environ: WSGIEnvironment) -> int | None:
         return None
 
 
+class _MemoryGuard(ExitStack):
+    """WSGI middleware that limits the memory of the process, from the first request until it is closed.
+
+    The limit is not set earlier, because the web browser that the command launches would inherit it.
+    """
+
+    def __init__(self, inner: WSGIApplication) -> None:
+        super().__init__()
+        self._inner = inner
+        self._is_limited = False
+        self._lock = threading.Lock()
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        with self._lock:
+            if not self._is_limited:
+                self.enter_context(limit_memory())
+                self._is_limited = True
+        return self._inner(environ, start_response)
+
+
 def serve(pages: Any, port: int, say: Callable[[str], object], *, opens: bool) -> None:
     """Serve the WSGI application `pages` until Ctrl-C. If `opens` is true, also launch a web browser.
 
@@ -190,7 +214,8 @@ def serve(pages: Any, port: int, say: Callable[[str], object], *, opens: bool) -
 
     # waitress logs a warning whenever no thread is idle, which happens on the first request while threads start.
     logging.getLogger("waitress.queue").setLevel(logging.ERROR)
-    guarded = AccessGuard(pages)
+    limited = _MemoryGuard(pages)
+    guarded = AccessGuard(limited)
     try:
         server = waitress.create_server(guarded, host=LISTEN_HOST, port=port, threads=_THREADS, ident=None)
     except OSError as error:
@@ -199,7 +224,8 @@ def serve(pages: Any, port: int, say: Callable[[str], object], *, opens: bool) -
     say(f"{address}/{guarded.secret}/")
     if opens and _has_display():
         threading.Thread(target=webbrowser.open, args=[address + guarded.issue_ticket()], daemon=True).start()
-    server.run()
+    with limited:
+        server.run()
 
 
 def _has_display() -> bool:

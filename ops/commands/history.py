@@ -157,7 +157,9 @@ def undo(
         storage, *others = (stack.enter_context(open_client(each, wait_timeout, "undo")) for each in locations)
         from raftstorage.ops.inspection import undo as module
         from raftstorage.ops.inspection.joint import describe_split_commits
+        from raftstorage.ops.inspection.memory_limit import limit_memory
 
+        stack.enter_context(limit_memory())
         advice = "undo that part too: " + ("add --with {name}" if dry_run else "run this command on {name}")
         warnings = describe_split_commits([each.cluster for each in (storage, *others)], parsed_tids, advice)
         # This logger prints a traceback when a class fails to resolve a conflict. The conflict is reported anyway.

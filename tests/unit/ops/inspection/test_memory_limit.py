@@ -1,0 +1,92 @@
+"""A small record cannot make `undo` or `browse` allocate more memory than their limit."""
+
+from __future__ import annotations
+
+import pickle
+import resource
+import subprocess
+import sys
+from contextlib import contextmanager
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from raftstorage.ops.inspection.memory_limit import limit_memory
+from ZODB.Connection import TransactionMetaData
+from ZODB.utils import p64, z64
+
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import Hosting, start_nodes
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")
+
+#: Runs a command with a small allowance. RLIMIT_AS protects the machine if the command's own limit fails.
+PROGRAM = """
+import resource
+from raftstorage.ops.cli import app
+from raftstorage.ops.inspection import memory_limit
+resource.setrlimit(resource.RLIMIT_AS, (8 << 30, 8 << 30))
+memory_limit.MAX_MEMORY_FRACTION, memory_limit.MIN_ALLOWANCE_BYTES = 0, 200 << 20
+app()
+"""
+COLLECTION = b"\x80\x03craftstorage.client.collections.collection\nCollection\n."
+#: Each of these values needs 512 MiB.
+LARGE_MEMO = pickle.NONE + pickle.LONG_BINPUT + (1 << 25).to_bytes(4, "little")
+LARGE_CALL = b"cbuiltins\nbytearray\n(I%d\ntR" % (1 << 29)
+
+
+@pytest.fixture
+def hosting(tmp_path):
+    with start_nodes(tmp_path, 1) as nodes, Hosting(nodes) as hosting:
+        yield hosting
+
+
+def store(storage, number, record, serial=z64):
+    storage.tpc_begin(transaction := TransactionMetaData())
+    storage.store(p64(number), serial, record, "", transaction)
+    storage.tpc_vote(transaction)
+    return storage.tpc_finish(transaction)
+
+
+@contextmanager
+def start(*arguments):
+    command = [sys.executable, "-c", PROGRAM, *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_undo_fails_at_the_limit_and_changes_nothing(hosting):
+    storage = hosting.database().storage
+    first = store(storage, 1, b"\x80\x03cshop\nOrder\n.}V_trees\n" + LARGE_MEMO + b"s.")
+    second = store(storage, 1, b"\x80\x03cshop\nOrder\n.}.", first)
+    with start("undo", second.hex(), "--addresses", hosting.addresses) as process:
+        assert "ulimit -d" in process.communicate(timeout=SECONDS)[0]
+        assert process.returncode == 1
+    assert hosting.storage().lastTransaction() == second
+
+
+def test_browse_fails_only_the_page_that_reaches_the_limit(hosting):
+    storage, fetch = hosting.database().storage, build_opener(ProxyHandler({})).open
+    with start("browse", "--no-open", "--addresses", hosting.addresses) as process:
+        url = process.stdout.readline().strip()
+        for number, value in enumerate([LARGE_MEMO, LARGE_CALL], 1):
+            store(storage, number, COLLECTION + b"}V_trees\n" + value + b"s.")
+            with pytest.raises(HTTPError) as failure:
+                fetch(f"{url}object/{number}")
+            with failure.value as page:
+                assert b"ulimit -d" in page.read()
+        with fetch(url) as page:
+            assert page.status == 200
+
+
+def test_an_existing_limit_is_kept_and_a_new_limit_is_removed():
+    before = resource.getrlimit(resource.RLIMIT_DATA)
+    with limit_memory():
+        soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
+        resource.setrlimit(resource.RLIMIT_DATA, (soft - 1, hard))
+        with limit_memory():
+            assert resource.getrlimit(resource.RLIMIT_DATA) == (soft - 1, hard)
+    assert resource.getrlimit(resource.RLIMIT_DATA) == before
