@@ -61,7 +61,11 @@ def back_up(
             problems = [f"warning: {each}" for each in result.warnings]
             problems += [f"database {name} failed: {error}" for name, error in result.errors.items()]
             if result.errors and result.cut is None:
-                problems.append("`restore --all` cannot use this run until every database is saved")
+                problems.append(
+                    "`restore --all` cannot use this run, and nothing is pruned, until every database is saved. "
+                    "If a named database's backup cannot be continued, move its directory out of "
+                    f"{backups.store.name}, keep it, and start this job again"
+                )
             elif result.cut and result.cut.consistent_until == Z64:
                 problems.append(
                     "the databases have no consistent state yet, because one of them has never caught up with the "

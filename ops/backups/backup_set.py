@@ -11,6 +11,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import reduce
 from typing import NamedTuple, TypeAlias
@@ -20,6 +21,7 @@ from raftstorage.client.backup.manifest import (
     DATABASES,
     FUTURE_TOLERANCE_SECONDS,
     Archive,
+    CorruptManifest,
     NoSuchMoment,
     parse_point,
 )
@@ -102,7 +104,7 @@ class BackupSet:
         while database_id not in self._latest_entries and (cut := next(cuts, None)):
             self._latest_entries = {each.id: each for each in cut.databases} | self._latest_entries
         archive, entry = self.archive(database_id), self._latest_entries.get(database_id)
-        if entry and archive.manifest.number and entry.backup not in ("", archive.manifest.backup):
+        if entry and archive.manifest.number and not entry.is_in_backup(archive.manifest.backup):
             raise BackupError(
                 f"{archive.store.name} is not the backup of the database {entry.name} that the latest {CUT}*.json "
                 "records. If files of another backup were copied here, put the original files back. If this "
@@ -133,7 +135,9 @@ class BackupSet:
         current = cuts[0].names if cuts else {}
         found = []
         for database_id in dict.fromkeys(["", *current, *self.list_ids()]):
-            name = names.get(database_id) or self.archive(database_id).manifest.name
+            name = names.get(database_id)
+            with suppress(CorruptManifest):  # this is reported when the database's own backup is used
+                name = name or self.archive(database_id).manifest.name
             is_dropped = database_id in names and database_id not in current
             found.append(Member(database_id, name or database_id or DEFAULT_DATABASE, is_dropped))
         return sorted(found, key=lambda each: (each.is_dropped, bool(each.id), each.name))

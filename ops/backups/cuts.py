@@ -57,6 +57,10 @@ class CutEntry(NamedTuple):
     backup: str = ""
     is_partial: bool = False
 
+    def is_in_backup(self, backup: str) -> bool:
+        """Return whether the entry describes the backup with this id, as far as the cut records that."""
+        return self.backup in ("", backup)
+
 
 @dataclass(frozen=True, slots=True)
 class Cut:
@@ -151,13 +155,12 @@ class CutFiles:
 
     def publish(self, cut: Cut) -> Cut:
         """Make `cut` the latest cut, unless a concurrent run has published a later one. Returns the latest cut."""
-        tids = {each.id: each.last for each in cut.databases}
         entries = [each._asdict() | {"last": each.last.hex(), "first": each.first.hex()} for each in cut.databases]
         fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
         while True:
             number = next((number for number, _ in self._files()), 0) + 1
             latest = next(self.read_all(skip_corrupt=True), None)
-            if latest and any(each.last > tids.get(each.id, each.last) for each in latest.databases):
+            if latest and _is_ahead(latest, cut):
                 return latest
             try:
                 self._store.create(_cut_name(number), encode_checksummed(fields | {"number": number}))
@@ -178,6 +181,16 @@ class CutFiles:
                 if names == successor:
                     self._store.remove(file.name)
                 successor = names
+
+
+def _is_ahead(published: Cut, cut: Cut) -> bool:
+    """Return whether `published` has a later state of a database than `cut`.
+
+    A backup that was started again does not count, because its database may have lost transactions.
+    """
+    entries = {each.id: each for each in cut.databases}
+    pairs = ((each, entries[each.id]) for each in published.databases if each.id in entries)
+    return any(old.last > new.last and old.is_in_backup(new.backup) for old, new in pairs)
 
 
 def _cut_name(number: int) -> str:

@@ -52,6 +52,10 @@ _EXPECTED_ERRORS = (BackupError, ClusterError, POSException.POSError, TransientE
 _SUBSCRIBER_DIRECTORY = re.compile(rf"/{DATABASES}/({DATABASE_ID.pattern}) ")
 
 
+class _SegmentUnreadable(BackupError):
+    """A backup's first segment cannot be read. Like FilesLost, this stops the prunes, but not the cuts."""
+
+
 class PassResult(NamedTuple):
     """The result of one pass over all databases. The dictionaries are keyed by database name.
 
@@ -280,23 +284,36 @@ class BackupSetJob(ExitStack):
             is_saved = may_be_partial or isinstance(database.error, FilesLost | SourceFenced | None)
             if database.directory is None or not is_saved:
                 return None
-            first = known[database.directory].first if database.directory in known else Z64
-            archive = self._backups.archive(database.directory)
-            manifest, tid = archive.manifest, status.last_tid
-            if may_be_partial and manifest.number:
-                tid = min(tid, archive.latest_state(tid))
-            if first == Z64 and any(part.after == part.whole_from == Z64 for part in manifest.parts):
-                first = archive.next_transaction(Z64, min(tid, manifest.last))  # a prune will remove this fact
-            entries.append(
-                CutEntry(database.directory, status.name, tid, first, manifest.backup, tid < status.last_tid)
-            )
-            if self._backups.stored_point(entries[-1]) is None:
+            try:
+                entry = self._make_entry(status, database.directory, known.get(database.directory), may_be_partial)
+                if self._backups.stored_point(entry) is None:
+                    return None
+            except _EXPECTED_ERRORS as error:
+                database.error = error
                 return None
+            entries.append(entry)
         last, cut = self._cut, Cut(clock, entries, _find_split(statuses))
         is_unchanged = last and (last.databases, last.split_after) == (cut.databases, cut.split_after)
         if not (last and is_unchanged and 0 <= clock - last.time < IDLE_PUBLISH_INTERVAL_SECONDS):
             self._cut = self._backups.cuts.publish(cut)
         return self._cut
+
+    def _make_entry(
+        self, status: DatabaseStatus, directory: str, previous: CutEntry | None, may_be_partial: bool
+    ) -> CutEntry:
+        """Return a database's entry in the next cut. `previous` is its entry in the latest cut."""
+        database, archive = self._databases[status.id], self._backups.archive(directory)
+        manifest, tid = archive.manifest, status.last_tid
+        if may_be_partial and manifest.number:
+            tid = min(tid, archive.latest_state(tid))
+        first = previous.first if previous and previous.is_in_backup(manifest.backup) else Z64
+        if first == Z64 and any(part.after == part.whole_from == Z64 for part in manifest.parts):
+            try:
+                first = archive.next_transaction(Z64, min(tid, manifest.last))  # a prune will remove this fact
+            except BackupError as error:
+                if not isinstance(database.error, FilesLost):
+                    database.error = _SegmentUnreadable(f"cannot read the start of its backup: {error}")
+        return CutEntry(directory, status.name, tid, first, manifest.backup, tid < status.last_tid)
 
     def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
         """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""
@@ -304,9 +321,11 @@ class BackupSetJob(ExitStack):
             self._next_cleanup = time.time() + CLEANUP_INTERVAL_SECONDS
             with suppress(BackupError):  # `Archive.delete` warns if the store refuses deletions
                 self._backups.cuts.clean_up()
-        # While files are lost, older points in time may be the only ones that can still be restored.
-        if self._keep is None or any(isinstance(each.error, FilesLost) for each in databases):
+        if self._keep is None:
             return []
+        # While files are lost, older points in time may be the only ones that can still be restored.
+        if names := [each.name for each in databases if isinstance(each.error, FilesLost | _SegmentUnreadable)]:
+            return [f"no database is pruned until the backup of {', '.join(names)} is repaired or started again"]
         warnings, entries = [], {each.id: each for each in cut.databases}
         for database in databases:
             entry = entries.get(database.directory or "")

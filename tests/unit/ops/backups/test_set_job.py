@@ -1,8 +1,10 @@
-"""The site role of one database does not keep `backup --all` from recording cuts and pruning the others."""
+"""How the site role or the failure of one database affects the cuts and prunes of `backup --all`."""
 
 from __future__ import annotations
 
 import os
+import shutil
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +16,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 
 from tests.support.in_process import SECONDS
+from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, start_nodes, write
 
 
@@ -50,3 +53,68 @@ def test_a_database_whose_primary_is_elsewhere_does_not_block_the_cut(tmp_path, 
                 assert not job.run().errors
                 assert backups.resolve(None)[1].point == tenant.lastTransaction()
                 assert not any(each.is_partial for each in backups.latest_cut().databases)
+
+
+def back_up_without_cut(hosting, location):
+    """Back up two new databases as a run does that is killed before its cut. Returns the directory of a."""
+    hosting.catalog.create(["a", "b"])
+    write(hosting.database("b"), number=1)
+    write(tenant := hosting.database("a"), number=1)
+    run("backup", location, "--from", hosting.addresses, "--all")
+    tenant.pack()  # the database can no longer replace a lost segment
+    for cut in location.glob("CUT-*"):
+        cut.unlink()
+    return location / "databases" / tenant.storage.cluster.cluster_id
+
+
+def test_an_unreadable_first_segment_fails_only_its_database_and_pauses_the_prunes(tmp_path):
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        (segment,) = back_up_without_cut(hosting, tmp_path / "backup").glob("segments/*")
+        segment.write_bytes(bytes(20) + segment.read_bytes()[20:])
+        backups = BackupSet(open_store(str(tmp_path / "backup")))
+        backups.prune = mock_prune = Mock()
+        with BackupSetJob(backups, hosting.addresses, SECONDS, keep=Mock()) as job:
+            for number in range(2):
+                write(neighbour := hosting.database("b"), number=number)
+                result = job.run()
+                assert result.errors.keys() == {"a"}
+                assert segment.name in str(result.errors["a"])
+                assert result.cut.databases[2].last == neighbour.lastTransaction()
+                assert "no database is pruned" in result.warnings[0]
+        mock_prune.assert_not_called()
+
+
+def test_a_corrupt_backup_that_is_in_no_cut_does_not_hide_the_others(tmp_path):
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        for manifest in back_up_without_cut(hosting, tmp_path / "backup").glob("BACKUP-*"):
+            manifest.write_text("corrupt")
+    assert BackupSet(open_store(str(tmp_path / "backup"))).find("b").exists
+    assert "database b (" in run("backup", "list", tmp_path / "backup", status=1)
+
+
+def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp_path):
+    location = tmp_path / "backup"
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        hosting.catalog.create(["a", "b"])
+        kept = hosting.database("a").lastTransaction()
+        hosting.close()
+        nodes.stop(1)
+        shutil.copytree(tmp_path / "nodes", tmp_path / "older")
+        nodes.start(1)
+        write(hosting.database("a"), lost=True)
+        run("backup", location, "--from", hosting.addresses, "--all")
+        backups = BackupSet(open_store(str(location)))
+        before = backups.latest_cut()
+        hosting.close()
+        nodes.stop(1)
+        shutil.rmtree(tmp_path / "nodes")
+        (tmp_path / "older").rename(tmp_path / "nodes")
+        nodes.start(1)
+        last = hosting.database("b").lastTransaction()
+        output = run("backup", location, "--from", hosting.addresses, "--all", status=1)
+        assert backups.latest_cut() == before
+        Path(backups.find("a").store.name).rename(tmp_path / "diverged")
+        run("backup", location, "--from", hosting.addresses, "--all")
+    assert [each.point for each in BackupSet(backups.store).resolve(None)] == [Z64, kept, last]
+    assert "database a failed" in output
+    assert "move its directory" in output
