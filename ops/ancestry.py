@@ -97,6 +97,14 @@ def is_rolled_back(earlier: Position, later: Position) -> bool:
     return compare_epochs(earlier.recorded, later) in (Ancestry.AHEAD, Ancestry.DIVERGED)
 
 
+def may_have_collected(cluster: Cluster, since: Position) -> bool:
+    """Return whether a pack may have removed objects after `since`. The pack that records a gap does not count."""
+    steps = read_position(cluster).pack_steps - since.pack_steps
+    if steps == 1:
+        return cluster.read(Call("pack_progress", pb.PackProgress()), leader_first=True).pack.collect
+    return steps > 1
+
+
 def timeline_ids(cluster: Cluster) -> set[str]:
     """Return the timeline ids that a backup of this database, from any of its sites, can have."""
     return {cluster.history, cluster.site.role.history, *cluster.site.names} - {""}

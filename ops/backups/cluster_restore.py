@@ -14,7 +14,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.errors import InvalidRequest
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
-from raftstorage.ops.ancestry import find_in_both, read_position
+from raftstorage.ops.ancestry import find_in_both, may_have_collected, read_position
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.restore import find_last_restored, restore_transactions
 from raftstorage.proto import DATABASES_LEVEL
@@ -31,10 +31,17 @@ def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> b
 
     Raises BackupError unless `target` is empty, or holds the beginning of the same restore.
     """
+    before = read_position(target)
     last = _find_position(source, target)
     with track(source) as on_progress:
         restore_transactions(source.archive, source.point, target, on_progress, last)
-    return find_last_restored(source.archive, source.point, target)
+    last = find_last_restored(source.archive, source.point, target)
+    if may_have_collected(target, before) and not _has_earlier_records(source, target, last):
+        raise BackupError(
+            f"the restore into {target.location} is incomplete: a pack has removed objects while it ran. Restore "
+            "into an empty database, and do not pack it until the restore is complete"
+        )
+    return last
 
 
 def restore_databases(
@@ -97,8 +104,8 @@ def _find_position(source: RestorePoint, target: Cluster) -> bytes:
     if last != Z64 and not _has_earlier_records(source, target, last):
         raise BackupError(
             f"cannot resume the restore into {target.location}: it is missing earlier records that this point in "
-            "time needs, as after an interrupted restore to a later time. Nothing was changed there. Restore "
-            "into an empty database"
+            "time needs, as after a pack or an interrupted restore to a later time. Nothing was changed there. "
+            "Restore into an empty database"
         )
     return last
 
@@ -110,12 +117,14 @@ def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> 
     the restore has recorded a gap, only the revisions that were current at the end of the gap must be left.
     """
     archive = source.archive
-    pages = TransactionReader(target, last, on_pack="raise").pages(next_tid(Z64), last, only_oids=True)
+    target.wait_for_replicas()
+    packed, missing = SnapshotReader(target, last).last_pack_tid(), set[bytes]()
+    # The oids of a packed transaction include those of its removed records.
+    pages = TransactionReader(target, last, on_pack="raise").pages(next_tid(Z64), last, only_oids=packed <= Z64)
     transactions = groupby((each for page in pages for each in page.transactions), key=lambda each: each.tid)
     stored = ((tid, {record.oid for each in pieces for record in each.records}) for tid, pieces in transactions)
     saved_tid = stored_tid = Z64
     oids: set[bytes] = set()
-    packed, missing = SnapshotReader(target, last).last_pack_tid(), set[bytes]()
     for part in archive.manifest.restore_chain(source.point):
         for item in archive.segment(part).items(next_tid(part.after), last) if part.after < last else ():
             if isinstance(item, TransactionHeader):
