@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any
 
 from BTrees.QQBTree import QQBTree
+from raftstorage.client.storage.gaps import PACKED_STATUSES
 from raftstorage.ops.inspection.pickle_reader import summarize
 
 from .endpoints import METADATA_FIELDS, Endpoint, last_records, transaction_metadata
@@ -54,7 +55,7 @@ class MissingRecords:
     def __init__(self, endpoint: Endpoint, other_name: str, packed: bytes = b"") -> None:
         self._endpoint = endpoint
         self._other_name = other_name
-        self._packed = packed
+        self._packed = self._assumed_packed = packed
         self._newest = QQBTree()  # maps oid to 2 * tid, plus 1 unless the record is a deletion
 
     def add_record(self, tid: bytes, record: Any, text: str) -> None:
@@ -87,11 +88,15 @@ class MissingRecords:
         """
         if not self._newest:
             return 0
-        evidence = _Evidence()
+        evidence, last = _Evidence(), self._endpoint.last_tid()
         for transaction in chain(self._endpoint.transactions(), upcoming()):
             tid = int.from_bytes(transaction.tid)
+            # An upcoming transaction that can be undone needs the revisions that it replaces.
+            packed = transaction.tid <= self._packed and (
+                transaction.tid <= max(last, self._assumed_packed) or transaction.status in PACKED_STATUSES
+            )
             for record in last_records(transaction).values():
-                self._collect_evidence(int.from_bytes(record.oid), tid, record.data, evidence)
+                self._collect_evidence(int.from_bytes(record.oid), tid, record.data, evidence, packed)
         if self._newest.get(0, 0) % 2:
             evidence.needed[0] = "it is the root"
         later = {oid: reason for oid, reason in evidence.needed_later.items() if oid not in evidence.newer}
@@ -109,9 +114,8 @@ class MissingRecords:
         """Return whether the endpoint lacks whole objects that the other database has. Call `check` first."""
         return any(each % 2 for each in self._newest.values())
 
-    def _collect_evidence(self, oid: int, tid: int, data: bytes | None, evidence: _Evidence) -> None:
-        """Collect evidence from one record that the endpoint has."""
-        packed = tid <= int.from_bytes(self._packed)
+    def _collect_evidence(self, oid: int, tid: int, data: bytes | None, evidence: _Evidence, packed: bool) -> None:
+        """Collect evidence from one record that the endpoint has. `packed` says whether it predates the pack."""
         missing = self._newest.get(oid)
         if missing is not None:
             if tid < missing // 2:

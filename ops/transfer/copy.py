@@ -192,6 +192,9 @@ def copy(
                 _copy_transactions(source, target, following, outcome, bars, current_only)
         else:
             target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
+        if isinstance(target, ClusterEndpoint) and target is cluster and target.may_have_collected(position):
+            # The new transactions may need objects of earlier runs, and so may the next run's transactions.
+            outcome.lacks_garbage, verify = True, verify is not False
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, bars, current_only)
     if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue

@@ -28,7 +28,7 @@ from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_bl
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.tpc import as_bytes, extension_bytes
 from raftstorage.client.storage.transaction_reader import TransactionReader
-from raftstorage.ops.ancestry import read_position
+from raftstorage.ops.ancestry import may_have_collected, read_position
 from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES
@@ -533,6 +533,11 @@ class ClusterEndpoint(Target):
     def position(self) -> Position:
         with zodb_errors():
             return NO_POSITION if self._without_majority else read_position(self.storage.cluster)
+
+    def may_have_collected(self, since: Position) -> bool:
+        """Return whether a pack may have removed objects after the position `since`."""
+        with zodb_errors():
+            return may_have_collected(self.storage.cluster, since)
 
     def own_pack_tid(self) -> bytes:
         return bytes(self.storage.lastPack())

@@ -122,8 +122,11 @@ class ResumeCheck:
     def _is_proven_by_last_transaction(self) -> bool:
         """Return whether both sides have the target's last transaction, and no pack has come between them."""
         source, target, tid = self._source, self._target, self._tid
-        if any(next(side.transactions(tid, tid), None) is None for side in (source, target)):
+        original, copied = (next(side.transactions(tid, tid), None) for side in (source, target))
+        if original is None or copied is None:
             return False
+        if _is_packed(copied) and not (self._current_only or _is_packed(original)):
+            return False  # an interrupted run with --current leaves an incomplete state
         if _is_packed(next(source.transactions(next_tid(tid)), None)):
             return False
         packed = Z64 if self._current_only else min(target.own_pack_tid(), tid)

@@ -6,14 +6,17 @@ import random
 import shutil
 from contextlib import closing, contextmanager
 from functools import partial
+from itertools import islice
 
 import pytest
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import admin
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.transfer import resume
+from raftstorage.ops.transfer.endpoints import Target
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.tests.hexstorage import HexStorage
@@ -186,3 +189,46 @@ def test_repeated_copies_match_a_model_through_packs_and_undos(tmp_path, db_addr
             if rng.random() < 0.3:
                 db.pack()
                 is_target_packed = True
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_an_interrupted_import_of_current_revisions_needs_the_same_option(
+    tmp_path, db_address, monkeypatch, scheme
+):
+    """With full history, an undo of the last transaction would delete the object that it has changed."""
+    with opened(file := tmp_path / "Data.fs") as db:
+        count(db, "xabcdbcda")
+    store = Target.store_transactions
+
+    def interrupt(transactions):
+        yield from islice(transactions, 5)
+        raise OSError("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            Target, "store_transactions", lambda self, found, *rest: store(self, interrupt(found), *rest)
+        )
+        with pytest.raises(OSError, match="interrupted"):
+            run_import(f"{scheme}{file}", db_address, current_only=True)
+    with pytest.raises(CommandError, match="not an earlier state"):
+        run_import(f"{scheme}{file}", db_address)
+    assert run_import(f"{scheme}{file}", db_address, current_only=True).copied.transactions == 1
+
+
+def test_an_import_notices_that_objects_of_an_earlier_run_are_collected(tmp_path, db_address, monkeypatch):
+    with opened(file := tmp_path / "Data.fs") as db:
+        count(db, "a")
+        with db.transaction() as connection:
+            del connection.root()["a"]
+        run_import(file, db_address)
+        with transaction.TransactionManager() as undoing:
+            db.undo(db.undoInfo()[0]["id"], undoing)
+    store = Target.store_transactions
+
+    def pack_and_store(self, *arguments):
+        admin.pack(self.storage.cluster, self.last_tid(), True)
+        store(self, *arguments)
+
+    monkeypatch.setattr(Target, "store_transactions", pack_and_store)
+    with pytest.raises(CommandError, match="the copy differs"):
+        run_import(file, db_address)
