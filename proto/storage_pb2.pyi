@@ -697,7 +697,7 @@ class PackEvent(_message.Message):
     def __init__(self, number: _Optional[int] = ..., after: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., oids: _Optional[_Iterable[bytes]] = ..., last: _Optional[bool] = ..., pack_steps: _Optional[int] = ...) -> None: ...
 
 class CommittedTransaction(_message.Message):
-    __slots__ = ("tid", "status", "user", "description", "extension", "records", "transaction_id")
+    __slots__ = ("tid", "status", "user", "description", "extension", "records", "transaction_id", "gap_end")
     TID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
@@ -705,6 +705,7 @@ class CommittedTransaction(_message.Message):
     EXTENSION_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
+    GAP_END_FIELD_NUMBER: _ClassVar[int]
     tid: bytes
     status: bytes
     user: bytes
@@ -712,7 +713,8 @@ class CommittedTransaction(_message.Message):
     extension: bytes
     records: _containers.RepeatedCompositeFieldContainer[StoredRecord]
     transaction_id: bytes
-    def __init__(self, tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[StoredRecord, _Mapping]]] = ..., transaction_id: _Optional[bytes] = ...) -> None: ...
+    gap_end: bytes
+    def __init__(self, tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[StoredRecord, _Mapping]]] = ..., transaction_id: _Optional[bytes] = ..., gap_end: _Optional[bytes] = ...) -> None: ...
 
 class StoredRecord(_message.Message):
     __slots__ = ("oid", "data", "no_data", "data_tid", "blob", "large")
@@ -947,19 +949,21 @@ class Follow(_message.Message):
     def __init__(self, following: _Optional[bytes] = ..., site: _Optional[str] = ..., history: _Optional[str] = ..., origin: _Optional[str] = ..., promoted: _Optional[int] = ..., expected_last_tid: _Optional[bytes] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class Reached(_message.Message):
-    __slots__ = ("complete", "behind", "whole_from", "trouble")
+    __slots__ = ("complete", "behind", "whole_from", "trouble", "is_gap")
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     BEHIND_FIELD_NUMBER: _ClassVar[int]
     WHOLE_FROM_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
+    IS_GAP_FIELD_NUMBER: _ClassVar[int]
     complete: int
     behind: int
     whole_from: bytes
     trouble: str
-    def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., trouble: _Optional[str] = ...) -> None: ...
+    is_gap: bool
+    def __init__(self, complete: _Optional[int] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., trouble: _Optional[str] = ..., is_gap: _Optional[bool] = ...) -> None: ...
 
 class Standing(_message.Message):
-    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage", "trouble", "tenant")
+    __slots__ = ("site", "following", "history", "packs", "whole_from", "complete", "behind", "heard", "stopped", "takeover", "common", "lineage", "trouble", "tenant", "is_gap")
     SITE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
@@ -974,6 +978,7 @@ class Standing(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
+    IS_GAP_FIELD_NUMBER: _ClassVar[int]
     site: str
     following: bytes
     history: str
@@ -988,7 +993,8 @@ class Standing(_message.Message):
     lineage: Lineage
     trouble: str
     tenant: str
-    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ..., trouble: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
+    is_gap: bool
+    def __init__(self, site: _Optional[str] = ..., following: _Optional[bytes] = ..., history: _Optional[str] = ..., packs: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., complete: _Optional[int] = ..., behind: _Optional[int] = ..., heard: _Optional[int] = ..., stopped: _Optional[bool] = ..., takeover: _Optional[bytes] = ..., common: _Optional[bytes] = ..., lineage: _Optional[_Union[Lineage, _Mapping]] = ..., trouble: _Optional[str] = ..., tenant: _Optional[str] = ..., is_gap: _Optional[bool] = ...) -> None: ...
 
 class Lineage(_message.Message):
     __slots__ = ("origin", "promoted", "other", "whole", "oids", "without_ids")

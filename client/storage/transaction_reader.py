@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import zope.interface
 from raftstorage.client.errors import ClusterError, RequestRefused
@@ -24,9 +24,16 @@ from .errors import zodb_errors
 
 PAGE_BYTES = 4 << 20
 
-#: A transaction, a pack event, or a tid. A tid means that the database was packed up to it before the reader got
-#: there, so a copy is consistent only from that tid on.
-Event: TypeAlias = "TransactionRecord | pb.PackEvent | bytes"
+
+class GapAhead(NamedTuple):
+    """The next transactions are inside a gap in the history, so a copy is inconsistent until the tid `end`."""
+
+    end: bytes
+
+
+#: A transaction, a pack event, a gap, or a tid. A tid means that the database was packed up to it before the
+#: reader got there, so a copy is consistent only from that tid on.
+Event: TypeAlias = "TransactionRecord | pb.PackEvent | GapAhead | bytes"
 
 
 class _StoredRecord(DataRecord):
@@ -129,7 +136,7 @@ class TransactionReader:
         )
 
     def _read_events(self, request: pb.ReadTransactions) -> Iterator[Event]:
-        unread, whole_from = request.start, Z64
+        unread, whole_from, gap_end = request.start, Z64, Z64
         while unread <= request.stop:
             request.start, request.position = unread, 0
             for page in self._read_pages(request, request.stop):
@@ -141,6 +148,9 @@ class TransactionReader:
                     while packs and packs[0].after < each.tid:
                         request.packs_after = packs[0].number
                         yield packs.popleft()
+                    if each.gap_end > gap_end:
+                        gap_end = each.gap_end
+                        yield GapAhead(gap_end)
                     unread = next_tid(each.tid)
                     if page.position > 0 and number == len(page.transactions):
                         yield CommittedTransaction(each, partial(self._read_remainder, request, page))

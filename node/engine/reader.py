@@ -394,6 +394,8 @@ class Reader:
             items += 1
             header = read_transaction_header(tid, sealed)
             info = self.transaction_info(header)
+            if self._state.gaps:
+                info.gap_end = self._find_gap_end(tid)
             items_at_start = items
             is_continuation = skip > 0 and tid == start
             for at, record in self._records(header, abs(skip) if tid == start else 0, only_oids, max_data_bytes):
@@ -418,6 +420,18 @@ class Reader:
             else:
                 size -= len(sealed)
         return page, None
+
+    def _find_gap_end(self, tid: bytes) -> bytes:
+        """Return the end of the gap that contains the state at `tid`, or b"" if a pack covers it or none is known.
+
+        The end is unknown while a restore or import is still extending the gap.
+        """
+        state = self._state
+        gap = state.gaps.find(tid)
+        if gap is None or gap.end <= max(tid, state.pack.tid):
+            return b""
+        is_growing = gap.end == state.last_tid and state.gaps.is_open_at(gap.end) and not state.site_role.following
+        return b"" if is_growing else gap.end
 
     def transaction_info(self, header: TransactionHeader) -> pb.CommittedTransaction:
         """Return the metadata of a transaction, without its records."""

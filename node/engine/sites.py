@@ -15,6 +15,7 @@ from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.subscriptions import Subscriptions
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
+    GAPS_LEVEL,
     LINEAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
     OID_SKIP_LEVEL,
@@ -63,7 +64,7 @@ class Sites:
         """Whether this site has a consistent state to read.
 
         If the primary site packed data that this site had not replicated yet, this site is unreadable until it has
-        replicated up to the tid of that pack.
+        replicated up to the tid of that pack. The same holds up to the end of a gap in the primary site's history.
         """
         return self.readable_from <= self._state.last_tid
 
@@ -96,7 +97,7 @@ class Sites:
 
         States before the pack are incomplete on this site, so they must become unreadable immediately.
         """
-        if self._state.supports_level(LINEAGE_LEVEL):
+        if self._state.supports_level(LINEAGE_LEVEL) and not self._state.site_role.is_gap:
             pack_id = self._state.site_role.following[:8] + self.readable_from
             self._packs.apply_pack(index, pb.PackCommand(pack_id=pack_id, tid=self.readable_from), changes)
 
@@ -163,6 +164,9 @@ class Sites:
         else:
             role.complete = max(role.complete, request.reached.complete)
             role.behind = request.reached.behind
+            if request.reached.whole_from > self._state.last_tid and self._state.supports_level(GAPS_LEVEL):
+                has_pending_pack = not (self.is_readable or role.is_gap)
+                role.is_gap = request.reached.is_gap and not has_pending_pack
             role.whole_from = max(role.whole_from, request.reached.whole_from)
             role.trouble = (
                 request.reached.trouble[:MAX_SITE_ERROR_CHARS] if self._state.supports_level(LINEAGE_LEVEL) else ""

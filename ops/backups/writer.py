@@ -286,7 +286,7 @@ class _Run:
                         transactions += 1
                         status = each.status.decode("latin-1") or " "
                         if status == "p":  # a restore or import may not have recorded its gap as a pack
-                            self._packed = max(self._packed, tid)
+                            self._packed = max(self._packed, tid, each.gap_end)
                         self.keeps_garbage |= each.description == gc_marker.DESCRIPTION
                         writer.add_transaction(
                             TransactionHeader(tid, status, each.user, each.description, each.extension)

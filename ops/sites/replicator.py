@@ -14,7 +14,7 @@ from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
-from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event
+from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event, GapAhead
 from raftstorage.client.zodb import POSException, TransactionRecord
 from raftstorage.ops import supervision
 from raftstorage.ops.ancestry import is_rolled_back, read_position
@@ -212,6 +212,8 @@ class Replicator:
                     self.send_update(pb.Stand(pack=event))
                     self._pack_steps = max(self._pack_steps, event.pack_steps)
                     self._packs = event.number
+                case GapAhead(end):
+                    self.send_update(pb.Stand(reached=pb.Reached(whole_from=end, is_gap=True)))
                 case bytes() as packed:
                     log.warning(
                         "the source was packed before this site caught up: this site cannot be read at "

@@ -63,7 +63,7 @@ class TransactionBatch:
         self._events = events
         self._deadline = deadline
         self.last = b""
-        self.stopped_at: pb.PackEvent | bytes | None = None
+        self.stopped_at: Event | None = None
         self.is_exhausted = False
 
     def iterator(self) -> Iterator[TransactionRecord]:

@@ -7,8 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin
 from raftstorage.client.storage.transaction_reader import CommittedTransaction
+from raftstorage.ops.backups import writer
+from raftstorage.ops.sites.promote import force_promote, new_takeover_id
+from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import ClusterSource
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from ZODB.BaseStorage import copy
@@ -86,3 +92,42 @@ def test_repeated_copies_keep_earlier_history(tmp_path, copy_all):
         for number in 3, 4, 5, 7, 8:
             with pytest.raises(ReadConflictError):
                 storage.loadAt(Z64, p64(number))
+
+
+@pytest.mark.parametrize("is_packed_meanwhile", [False, True])
+def test_a_secondary_site_is_unusable_inside_a_gap(tmp_path, is_packed_meanwhile):
+    class FailingSource(ClusterSource):
+        def blob_of(self, record):
+            if record.tid == p64(4):
+                raise OSError("interrupted")
+
+    def follow(site):
+        replicator = Replicator(site, secondary.cluster, "127.0.0.1:1")
+        replicator.begin()
+        replicator.catch_up()
+
+    with (
+        closing(ClientStorage(f"embedded:{tmp_path}/primary")) as primary,
+        closing(ClientStorage(f"embedded:{tmp_path}/secondary")) as secondary,
+    ):
+        primary.copyTransactionsFrom(source("  pp "))
+        with pytest.raises(OSError, match="interrupted"):
+            follow(FailingSource(primary.cluster))
+        with pytest.raises(admin.SiteRoleRefused, match="no consistent state"):
+            force_promote(secondary.cluster, new_takeover_id())
+        if is_packed_meanwhile:
+            admin.unsubscribe(primary.cluster, admin.list_subscriptions(primary.cluster)[0].name)
+            admin.pack(primary.cluster, p64(4), False)
+        follow(primary.cluster)
+        assert secondary.lastPack() == primary.lastPack()
+        for number in (4, 5) if is_packed_meanwhile else (1, 2, 4, 5):
+            assert secondary.loadAt(Z64, p64(number))[0] == b"%d" % number
+
+
+def test_a_backup_cannot_restore_a_segment_that_ends_inside_a_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftstorage.client.storage.transaction_reader.PAGE_BYTES", 1)
+    monkeypatch.setattr(writer, "MAX_SEGMENT_SECONDS", 0.0)
+    with closing(ClientStorage(f"embedded:{tmp_path}/source")) as storage:
+        storage.copyTransactionsFrom(source("  ppp "))
+        writer.back_up(archive := Archive(open_store(f"{tmp_path}/backup")), storage.cluster)
+    assert archive.manifest.ranges() == [(p64(1), p64(2)), (p64(5), p64(6))]
