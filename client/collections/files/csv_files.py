@@ -152,7 +152,9 @@ def load_csv(
         TypeError: `update` is true, but the collection has no key.
     """
     _require_valid_options(delimiter, decimal)
-    loader = Loader(collection, types, references, columns, update=update, has_text_cells=True)
+    loader = Loader(
+        collection, types, references, columns, update=update, has_text_cells=True, is_escaped=escape_text
+    )
     text = read_text(file, encoding)
     if not text.strip():
         return 0

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import inspect
 import json
-from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet, Set
 from functools import partial
-from itertools import chain, repeat
 from typing import Any, get_origin
 
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 
-from ...storage.guards import is_btree_node
 from ..attributes import is_slot
+from .containers import copy_with_contents
 from .schema import constructor_parameters, required_attributes
 
 _MISSING = object()
@@ -105,23 +103,42 @@ def _conform(value: Any, held: Any, format_value: Formatter = lambda value: None
         own = dict(held.items())
         first = next(iter(own.values()), None)
         names = {_to_json_key(text): key for key in own if (text := format_value(key))}
+        equal_keys = {(type(key), key): key for key in own}
         pairs = {}
         for name, each in value.items():
-            key = names.get(name, name) if type(name) is str else name
-            pairs[key] = conform(each, own[key] if key in own else _empty_like(first))
-        if pairs.keys() == own.keys() and all(pairs[key] is own[key] for key in own):
+            key = names.get(name, name) if type(name) is str else equal_keys.get((type(name), name), name)
+            pairs[key] = conform(each, own[key] if key in own else _empty_like(first, each))
+        has_same_keys = list(pairs) == list(own) if isinstance(held, OrderedDict) else pairs.keys() == own.keys()
+        if has_same_keys and all(pairs[key] is own[key] for key in own):
             return held
-        return _refill(held, pairs)
+        return copy_with_contents(held, pairs)
     if _has_items(value) and _has_items(held):
         items = list(map(conform, value, _match_items(value, held, format_value)))
         if isinstance(held, MutableSet | frozenset):
-            return held if set(held) == set(items) else _refill(held, items)
-        return held if list(map(id, items)) == list(map(id, held)) else _refill(held, items)
+            return held if set(held) == set(items) else copy_with_contents(held, items)
+        return held if list(map(id, items)) == list(map(id, held)) else copy_with_contents(held, items)
+    is_named_tuple = isinstance(held, tuple) and hasattr(held, "_make")
+    if is_named_tuple and type(value) in (list, tuple) and len(held) == len(value):
+        items = list(map(conform, value, held))
+        return held if list(map(id, items)) == list(map(id, held)) else held._make(items)
     is_untyped = type(value) in (str, int, float, list, dict)
     if (is_untyped or isinstance(held, type(value))) and (text := format_value(held)):
-        return held if text == format_value(value) else value
+        return held if text == format_value(value) else _conform_fields(value, held, format_value)
     # Equal values can differ, as Decimal("3.5") and Decimal("3.50") do.
     return held if type(held) is type(value) and held == value and repr(held) == repr(value) else value
+
+
+def _conform_fields(value: Any, held: Any, format_value: Formatter) -> Any:
+    """Return a new dataclass instance like `held` if `value` is an edit of its fields, and otherwise `value`."""
+    if not dataclasses.is_dataclass(held):
+        return value
+    old, new = (json.loads(format_value(each) or "null") for each in (held, value))
+    if not (isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys()):
+        return value
+    edited = value if isinstance(value, dict) else {name: getattr(value, name, None) for name in new}
+    return create_instance(
+        type(held), {name: _conform(edited[name], getattr(held, name, None), format_value) for name in new}
+    )
 
 
 def _match_items(value: Any, held: Any, format_value: Formatter) -> list[Any]:
@@ -134,9 +151,12 @@ def _match_items(value: Any, held: Any, format_value: Formatter) -> list[Any]:
     # Unchanged items may have moved. The others are matched in order.
     matches = [found.popleft() if (found := positions.get(format_value(each))) else None for each in value]
     used = set(matches)
-    unused = (each for position, each in enumerate(own) if position not in used)
-    others = chain(unused, map(_empty_like, repeat(next(iter(own), None))))
-    return [next(others) if position is None else own[position] for position in matches]
+    unused = deque(each for position, each in enumerate(own) if position not in used)
+    first = next(iter(own), None)
+    return [
+        own[position] if position is not None else unused.popleft() if unused else _empty_like(first, each)
+        for position, each in zip(matches, value, strict=True)
+    ]
 
 
 def _to_json_key(text: str) -> str:
@@ -147,31 +167,11 @@ def _has_items(value: Any) -> bool:
     return type(value) in (tuple, frozenset) or isinstance(value, MutableSequence | MutableSet)
 
 
-def _is_standard_container(value: Any) -> bool:
-    is_standard = type(value).__module__.partition(".")[0] in ("builtins", "collections", "persistent", "BTrees")
-    return is_standard and isinstance(value, MutableMapping | MutableSequence | MutableSet)
-
-
-def _empty_like(sibling: Any) -> Any:
-    """Return an empty container of the same type as another item, or None if that item is not a container."""
-    return _refill(sibling, ()) if _has_items(sibling) or isinstance(sibling, MutableMapping) else None
-
-
-def _refill(container: Any, contents: Any) -> Any:
-    """Return a copy of a container with other contents."""
-    if type(container) in (tuple, frozenset):
-        return type(container)(contents)
-    if is_btree_node(container):  # A shallow copy would share its leaves.
-        made = type(container)()
-        made.update(contents)
-        return made
-    if isinstance(container, Persistent):
-        container._p_activate()
-    made = copy.copy(container)
-    state = getattr(made, "__dict__", {})
-    for name, part in list(state.items()):  # A shallow copy of a wrapper shares the container that has its items.
-        if name != "__parent__" and _is_standard_container(part) and part is vars(container).get(name):
-            state[name] = _refill(part, part)
-    made.clear()
-    (made.extend if isinstance(made, MutableSequence) else made.update)(contents)
-    return made
+def _empty_like(sibling: Any, value: Any) -> Any:
+    """Return an empty container like `sibling` for the new item `value`, or None if that type does not suit it."""
+    if isinstance(value, Persistent) and value._p_oid is not None:
+        return None
+    if isinstance(sibling, Set | deque) and not isinstance(value, Set):  # it could drop or reorder items
+        return None
+    is_mapping = isinstance(sibling, MutableMapping) and isinstance(value, Mapping)
+    return copy_with_contents(sibling, ()) if is_mapping or (_has_items(sibling) and _has_items(value)) else None

@@ -57,11 +57,13 @@ class Loader:
         *,
         update: bool,
         has_text_cells: bool = False,
+        is_escaped: bool = False,
     ) -> None:
         if update and not collection.key_attributes:
             raise TypeError(f"cannot update the members of {collection!r}: it has no key. Declare one first")
         self._updates = update
         self._has_text_cells = has_text_cells
+        self._is_escaped = is_escaped
         self._collection = collection
         self._cls = _member_class(collection)
         self._references = references or {}
@@ -179,10 +181,13 @@ class Loader:
         return remaining
 
     def _update_attribute(self, member: Any, name: str, value: Any) -> None:
-        hint = split_optional(self.types[name])[0]
+        hint, is_optional = split_optional(self.types[name])
+        is_ambiguous = self._has_text_cells and not (is_optional and self._is_escaped)
+        if is_ambiguous and _is_blank(value) and _is_blank(getattr(member, name, UNKNOWN)):
+            return  # the cell is empty both for None and for an empty string
 
         def format_value(each: Any) -> str | None:
-            if hint in (str, int, float):  # the annotation asks for a conversion
+            if hint in (str, int, float) and not isinstance(each, hint):  # the annotation asks for a conversion
                 return None
             try:
                 return json.dumps(to_json(each, self._references.get(name)), ensure_ascii=False)
@@ -275,6 +280,10 @@ def _member_class(collection: Collection[Any]) -> Any:
     if issubclass(cls, Broken):
         raise TypeError(f"cannot load with {collection!r}: its members' class cannot be imported")
     return cls
+
+
+def _is_blank(value: Any) -> bool:
+    return value is None or (isinstance(value, str | bytes) and not value)
 
 
 def _simplify(heading: str) -> str:

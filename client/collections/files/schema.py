@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from functools import lru_cache
-from types import NoneType, SimpleNamespace, UnionType
+from types import MemberDescriptorType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, ClassVar, Union, get_args, get_origin, get_type_hints
 
 #: The type of an attribute that has no annotation, or an annotation that cannot be evaluated.
@@ -49,6 +49,18 @@ def constructor_parameters(cls: Any) -> dict[str, inspect.Parameter]:
         return {}
     _, *parameters = inspect.signature(cls.__init__).parameters.values()
     return {each.name: each for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
+
+
+@lru_cache(100)
+def slot_names(cls: Any) -> list[str]:
+    """Return the attributes that instances keep in slots, apart from those of the pure Python `Persistent`."""
+    return [
+        name
+        for owner in reversed(cls.__mro__)
+        if "__slots__" in vars(owner)
+        for name, value in vars(owner).items()
+        if isinstance(value, MemberDescriptorType) and not name.startswith("_Persistent__")
+    ]
 
 
 def required_attributes(cls: Any) -> list[str]:

@@ -36,7 +36,7 @@ from .notation import (
     parse_number,
     parse_time,
 )
-from .schema import UNKNOWN, attribute_types, split_optional
+from .schema import UNKNOWN, attribute_types, slot_names, split_optional
 
 #: Converts a JSON value or the text of a cell. Raises ValueError with a reason that starts with "it".
 Parser = Callable[[Any], Any]
@@ -66,6 +66,8 @@ def stored_attributes(obj: Any) -> dict[str, Any]:
     state = state_of(obj) if isinstance(obj, Persistent) else getattr(obj, "__dict__", {})
     fields = dataclasses.fields(obj) if dataclasses.is_dataclass(obj) else ()
     found = {field.name: getattr(obj, field.name, None) for field in fields} | state
+    cls: type = type(obj)
+    found |= {name: getattr(obj, name) for name in slot_names(cls) if hasattr(obj, name)}
     return {
         name: value
         for name, value in found.items()
@@ -101,16 +103,19 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
         return int(value)
     if isinstance(value, bytes | bytearray):
         return base64.b64encode(value).decode()
+    if isinstance(value, Persistent) and (names := _key_attributes(value, target)):
+        key = [to_json(state_of(value).get(name), None, depth - 1) for name in names]
+        return key if len(key) > 1 else key[0]
     if isinstance(value, list | tuple | PersistentList):
         return list(map(convert, value))
     if isinstance(value, set | frozenset):
         return sorted(map(convert, value), key=json.dumps)
     if isinstance(value, dict | PersistentMapping):
         keys = (key if isinstance(key, str) else json.dumps(key) for key in map(convert, value))
-        return dict(zip(keys, map(convert, value.values()), strict=True))
-    if isinstance(value, Persistent) and (names := _key_attributes(value, target)):
-        key = [to_json(state_of(value).get(name), None, depth - 1) for name in names]
-        return key if len(key) > 1 else key[0]
+        pairs = dict(zip(keys, map(convert, value.values()), strict=True))
+        if len(pairs) < len(value):
+            raise TypeError("two keys of a mapping would be written the same, as 1 and '1' are")
+        return pairs
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {name: convert(each) for name, each in stored_attributes(value).items()}
     raise TypeError(

@@ -165,3 +165,25 @@ def test_a_field_gets_the_persistent_container_of_its_factory(connection):
     connection.transaction_manager.commit()
     connection.cache.minimize()
     assert (note.tags, note.votes) == (["a", "b"], {"ada": 1})
+
+
+class Folder(PersistentMapping):
+    name: str
+
+
+class Van(Car):
+    __slots__ = ("folder", "unset")
+
+
+def test_a_dump_has_slots_and_the_key_of_a_member_that_is_a_mapping(connection):
+    folders = connection.root["folders"] = Collection(Folder, key="name")
+    van, folder = Van("van", 2), Folder(a=1)
+    folder.name = "papers"
+    van.folder = folders.add(folder)
+    dump_jsonl([van], file := io.StringIO())
+    assert file.getvalue() == '{"name": "van", "doors": 2, "folder": "papers"}\n'
+
+
+def test_a_dump_refuses_keys_that_would_collide():
+    with pytest.raises(TypeError, match="two keys"):
+        dump_jsonl([{"votes": {1: "a", "1": "b"}}], io.StringIO())

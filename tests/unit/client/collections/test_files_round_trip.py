@@ -1,14 +1,20 @@
 """Loading an edited dump with `update=True` changes only what was edited."""
 
 import io
+import random
+from collections import OrderedDict, namedtuple
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
+from http import HTTPMethod
 from typing import Any
 
 import pytest
 from persistent import Persistent
+from persistent.list import PersistentList
 from raftstorage.client.collections import Collection, dump_csv, dump_jsonl, load_csv, load_jsonl
+
+from tests.unit.client.collections.invoices import Thing
 
 
 @dataclass(eq=False)
@@ -43,3 +49,60 @@ def test_unedited_values_keep_their_types_time_zones_and_identities(connection, 
     assert (second.details, second.history) == ({7: Decimal("1.5"), "to": first, "n": 0}, [day])
     load_jsonl(orders, io.StringIO('{"number": 1, "anything": "5"}'), update=True)
     assert first.anything == "5"
+
+
+Pair = namedtuple("Pair", "first second")
+NOON = datetime(2026, 1, 1, 12, tzinfo=timezone(timedelta(hours=1), "CET"))
+
+
+@dataclass(frozen=True)
+class Line:
+    first: Any
+    second: Any
+
+
+def reload(connection, value, hint, edit=("", ""), dump=dump_jsonl, load=load_jsonl, **options):
+    """Return a value after dumping it, replacing text in the file and loading the file."""
+    things = connection.root.things = Collection(Thing, key="number")
+    things.add(Thing(number=1, value=value))
+    dump(things, file := io.StringIO(), **options)
+    edited = io.StringIO(file.getvalue().replace(*edit))
+    load(things, edited, update=True, types={"number": int, "value": hint}, **options)
+    connection.cache.minimize()
+    return things[1].value
+
+
+def random_value(rng, number, depth=3):
+    if not depth:
+        return rng.choice([number, number, Decimal("1.50"), NOON, b"x", None, {NOON.date()}])
+    items = [random_value(rng, number, rng.randrange(depth)) for _ in range(2)]
+    cls = rng.choice([Line, Pair, list, tuple, PersistentList, dict, OrderedDict])
+    return cls(*items) if cls in (Line, Pair) else cls(enumerate(items) if issubclass(cls, dict) else items)
+
+
+@pytest.mark.parametrize(("dump", "load"), [(dump_csv, load_csv), (dump_jsonl, load_jsonl)])
+def test_editing_a_number_in_a_random_value_changes_nothing_else(connection, seed, dump, load):
+    for run in range(40):
+        old, new = (Line(random_value(random.Random(seed + run), number), NOON) for number in (777, 888))
+        assert repr(reload(connection, old, Line, ("777", "888"), dump, load)) == repr(new)
+
+
+@pytest.mark.parametrize(
+    ("value", "hint", "escapes"),
+    [
+        (None, str, True),
+        ("", str | None, False),
+        (HTTPMethod.GET, str, True),
+        ({NOON: 1}, dict[datetime, int], True),
+    ],
+)
+def test_an_unedited_cell_keeps_its_value(connection, value, hint, escapes):
+    assert repr(reload(connection, value, hint, dump=dump_csv, load=load_csv, escape_text=escapes)) == repr(value)
+
+
+def test_a_new_list_next_to_a_set_keeps_its_items(connection):
+    assert reload(connection, {"a": {2}}, dict, ("[2]", '[2], "b": [3, 1, 3]')) == {"a": {2}, "b": [3, 1, 3]}
+
+
+def test_an_ordered_mapping_can_be_reordered(connection):
+    assert list(reload(connection, OrderedDict(a=0, b=0), dict, ('"a": 0, "b"', '"b": 0, "a"'))) == ["b", "a"]
