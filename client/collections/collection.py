@@ -57,7 +57,7 @@ from .pending import PendingMembers
 from .query import Query
 from .repair import check, describe_missing_entries, rebuild
 from .sort_keys import Key, references_in
-from .type_check import require_searchable_type
+from .type_check import require_same_database, require_searchable_type
 from .unique import require_unused, unique_keys_of_new_member
 
 if TYPE_CHECKING:
@@ -339,6 +339,7 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
             self._flush_indexes()  # A new object gets its id when an index first refers to it.
             if any(referred._p_oid is None for referred in references_in(key)):
                 return None
+        require_same_database(self._p_jar, self._key, references_in(key))
         index, tree = self._indexes[self._key], self._trees[self._key]
         index_key = index.lookup_key(key)
         if not index.is_ready:

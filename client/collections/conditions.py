@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from copy import copy
 from datetime import date, datetime
 from enum import Flag
@@ -44,6 +44,8 @@ MAX_REPR_VALUES = 5
 
 class Subquery(Protocol):
     """A query whose results serve as the values of `one_of`."""
+
+    _collection: Any
 
     def ids(self) -> list[bytes]: ...
 
@@ -85,6 +87,13 @@ class Condition:
         if self.prefix is not None:
             return (_prefix_range(base_letters(self.prefix)),)
         return merge_ranges(Range(ignore_case(low), ignore_case(high)) for low, high in self._written_ranges)
+
+    def referenced_objects(self) -> Iterator[Any]:
+        """Yield the persistent objects among the values. A subquery is represented by its collection."""
+        if self.subquery is not None:
+            yield self.subquery._collection
+        for value in self._values:
+            yield from value.referenced_objects() if isinstance(value, Condition) else references_in(value)
 
     def negated(self) -> Condition:
         negated = copy(self)

@@ -27,7 +27,7 @@ from .index_set import IndexedCollection
 from .index_trees import Uniques
 from .scan import KEY_LOOKUP_COST, Range, estimate_total, find_member_ids, scan_range
 from .sort_keys import NONE, NUMBER, OBJECT, Key, sort_key
-from .type_check import require_searchable_type
+from .type_check import require_same_database, require_searchable_type
 
 #: Django's lookup suffixes, as in `published__gte`. They are recognised only to give a helpful error.
 DJANGO_LOOKUPS = {
@@ -467,6 +467,8 @@ def plan_condition(name: str, condition: Condition) -> Plan:
     """Return a plan for the members whose attribute `name` satisfies `condition`."""
 
     def make(scope: QueryContext) -> PlanNode:
+        if name in scope.indexes:
+            require_same_database(scope.jar, name, condition.referenced_objects())
         ranges = condition.nocase_ranges() if is_nocase(scope.indexes.get(name), name) else condition.ranges
         if condition.subquery is not None:
             ranges = tuple(

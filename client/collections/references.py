@@ -10,7 +10,7 @@ from raftstorage.client.objects.error_context import format_object
 from raftstorage.client.objects.index_state import INDEXED, PART_OF, WANTED_BY, get_index_state, set_index_state
 
 from ..zodb import POSException
-from .declared import SCALAR_TYPES, AnyIndex, is_multivalued
+from .declared import SCALAR_TYPES, TEXTS, AnyIndex, is_multivalued
 from .errors import StillReferred
 from .index_set import IndexedCollection, IndexSet
 from .index_trees import Uniques, as_keys, leaf_of
@@ -26,10 +26,21 @@ def track_references(
     """Register the persistent container and the referenced objects in the value of an indexed attribute."""
     is_container = is_multivalued(value)
     if is_container and isinstance(value, Persistent):
+        _require_local(collection, name, value)
         _link_container(collection, value, member)
+    if index.kind == TEXTS and (is_container or isinstance(value, tuple)):  # text can be nested at any depth
+        for item in value:
+            if type(item) not in SCALAR_TYPES:
+                track_references(collection, item, member, name, index)
+        return
     for item in value if is_container else (value,):
         for referred in references_in(item) if type(item) not in SCALAR_TYPES else ():
             _register_reference(collection, name, index, referred)
+
+
+def _require_local(collection: IndexedCollection[Any], name: str, value: Any) -> None:
+    if value._p_oid is not None and value._p_jar is not collection._p_jar:
+        raise TypeError(f"cannot index .{name}: {value!r} belongs to another database or connection")
 
 
 def _link_container(collection: IndexedCollection[Any], container: Any, member: Any) -> None:
@@ -58,8 +69,7 @@ def _register_reference(collection: IndexedCollection[Any], name: str, index: An
     """
     if value._p_oid is None:
         collection._p_jar.add(value)
-    elif value._p_jar is not collection._p_jar:
-        raise TypeError(f"cannot index .{name}: {value!r} belongs to another database or connection")
+    _require_local(collection, name, value)
     if index.protects:
         if not hasattr(value, "__dict__"):
             raise TypeError(f"cannot protect the {type(value).__name__} in .{name}: it has no __dict__")

@@ -59,6 +59,18 @@ def require_searchable_type(index_set: IndexSet, name: str, kinds: Iterable[int]
         )
 
 
+def require_same_database(jar: Any, name: str, objects: Iterable[Any]) -> None:
+    """Raise TypeError for an object of a linked database, whose oid would match an unrelated index entry."""
+    for obj in objects:
+        if obj._p_jar not in (None, jar):
+            ours, theirs = jar.db(), obj._p_jar.db()
+            if theirs is not ours and theirs in ours.databases.values():
+                raise TypeError(
+                    f"cannot search .{name} for an object of the database {theirs.database_name!r}: its index "
+                    f"holds only objects of {ours.database_name!r}. Look the object up in that database"
+                )
+
+
 def _may_hold(index_set: IndexSet, name: str, kinds: set[int]) -> bool:
     """Return False if an index shows that no member has a value of these kinds in the attribute."""
     if index_set.indexes[name].is_ready:

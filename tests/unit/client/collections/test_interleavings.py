@@ -241,3 +241,25 @@ def test_assigning_a_list_conflicts_with_a_change_of_it(connection, things, othe
     commit(winner)
     with pytest.raises(ConflictError):
         commit(loser)
+
+
+@pytest.mark.parametrize("outer", [list, tuple, PersistentList])
+def test_a_text_index_follows_nested_lists(connection, outer):
+    pages = connection.root.pages = Collection(Thing, text=["lines"])
+    page = pages.add(Thing(lines=outer([PersistentList(["old"])])))
+    commit(connection)
+    page.lines[0][0] = "new"
+    commit(connection)
+    assert (list(pages.search("new")), pages.check()) == ([page], [])
+
+
+def test_a_stored_object_is_added_once_to_a_collection_that_was_just_attached(connection, things):
+    chosen = Collection(Thing, key="number")
+    member = chosen.add(things[0])
+    connection.root.chosen = chosen
+    assert member in chosen
+    chosen.add(member)
+    assert len(chosen) == 1
+    chosen.remove(member)
+    commit(connection)
+    assert list(chosen) == []
