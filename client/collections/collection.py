@@ -172,7 +172,7 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
                 "from Persistent"
             )
         connection = self._connection
-        if connection is None:
+        if connection is None or self._is_pending(member):
             self._pending().add(member)
             return member
         if not hasattr(member, "__dict__"):
@@ -295,8 +295,8 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
         if not isinstance(member, Persistent):
             return self._find_id_by_key(member) is not None
         if member._p_oid is None or member._p_jar is not self._p_jar:
-            return any(each is member for each in self._pending_members)
-        return int.from_bytes(member._p_oid) in self._members
+            return self._is_pending(member)
+        return int.from_bytes(member._p_oid) in self._members or self._is_pending(member)
 
     def __iter__(self) -> Iterator[Member]:
         """Yield the members in id order, which is roughly the order of their creation."""
@@ -595,6 +595,9 @@ class Collection(Persistent, CollectionBase, Generic[Member]):  # type: ignore[m
         """The members that were added before the collection joined a database."""
         found: list[Any] = self.__dict__.get(WAITING, [])
         return found
+
+    def _is_pending(self, member: Any) -> bool:
+        return bool(self._pending_members) and member in self._pending()
 
     def _pending(self) -> PendingMembers:
         """Return the object that adds to `_pending_members`. It is created again after the list is replaced."""
