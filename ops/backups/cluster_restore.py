@@ -11,7 +11,7 @@ from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.storage.errors import InvalidRequest
+from raftstorage.client.storage.errors import InvalidRequest, RecordTooLarge
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import find_in_both, may_have_collected, read_position
@@ -24,6 +24,15 @@ from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
 #: Returns a context manager that yields the `on_progress` function for the restore of one database.
 Tracker = Callable[[RestorePoint], AbstractContextManager[Callable[[int, int], object]]]
+
+
+class DatabasesRefused(BackupError):
+    """The target has refused transactions of some databases. `reasons` has its errors, by database name."""
+
+    def __init__(self, reasons: dict[str, str], outcome: str) -> None:
+        listed = ", ".join(f"{name} ({reason})" for name, reason in reasons.items())
+        super().__init__(f"cannot restore {listed}. {outcome}. Use --storage and --at for an earlier state")
+        self.reasons = reasons
 
 
 def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> bytes:
@@ -54,7 +63,7 @@ def restore_databases(
 
     The first source is the default database. Missing databases are created. `connect` opens a database by name.
     Raises BackupError, before anything is changed, if a database has other data. If the cluster refuses a
-    database's transactions, raises BackupError after restoring the other databases.
+    database's transactions, raises DatabasesRefused after restoring the other databases.
     """
     default, *named = sources
     with connect(DEFAULT_DATABASE) as target:
@@ -73,18 +82,16 @@ def restore_databases(
         catalog.rename(DEFAULT_DATABASE, default.name)
     if missing := [each.name for each in named if each.name not in existing]:
         catalog.create(missing, if_missing=True)
-    restored, refused = {}, []
+    restored, refused = {}, {}
     for source in sources:
         with connect(source.name) as target:
             try:
                 restored[source.name] = restore_database(source, target, track)
-            except InvalidRequest as error:  # a tenant can cause this, for example with a tid in the year 3000
-                refused.append(f"{source.name} ({error})")
+            # A tenant can cause these errors, for example with a tid in the year 3000.
+            except (InvalidRequest, RecordTooLarge) as error:
+                refused[source.name] = str(error)
     if refused:
-        raise BackupError(
-            f"cannot restore {', '.join(refused)}. A restore with --to has completed the other databases; a "
-            "restore with --dir must be repeated with --to. Use --storage and --at for an earlier state"
-        )
+        raise DatabasesRefused(refused, "Only the other databases are complete")
     return restored
 
 

@@ -16,7 +16,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
-from raftstorage.ops.backups.cluster_restore import restore_database, restore_databases
+from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
 from raftstorage.ops.backups.restore import build_directory, restore_into
 from raftstorage.ops.backups.single import open_archive, track_restore
 from raftstorage.ops.errors import require_node
@@ -102,13 +102,18 @@ def restore_to_cluster(sources: Sequence[RestorePoint], addresses: str, wait_tim
 def restore_to_directory(
     sources: Sequence[RestorePoint], directory: Path, wait_timeout: float
 ) -> dict[str, bytes]:
-    """Restore into a new data directory, and return the latest tids by name."""
+    """Restore into a new data directory, and return the latest tids by name.
+
+    Raises DatabasesRefused if the node refuses a database. The directory never has an incomplete database: a named
+    database is left out, and without the default database no directory is created.
+    """
     _announce_space(sources, directory)
     if _is_default_only(sources):
         with _track(sources[0]) as on_progress:
             return {DEFAULT_DATABASE: restore_into(sources[0].archive, sources[0].point, directory, on_progress)}
     # An embedded node opens only the default database, so the named ones need a node process.
     require_node("raftstorage restore --all")
+    refused: dict[str, str] = {}
     with build_directory(directory) as path, _TemporaryNode(path) as node:
 
         @contextmanager
@@ -120,8 +125,18 @@ def restore_to_directory(
             finally:
                 cluster.close()
 
-        restored = restore_databases(sources, Catalog(node.addresses, False, wait_timeout), connect, _track)
+        catalog = Catalog(node.addresses, False, wait_timeout)
+        try:
+            restored = restore_databases(sources, catalog, connect, _track)
+        except DatabasesRefused as error:
+            refused = error.reasons
+            if sources[0].name in refused:
+                raise DatabasesRefused(refused, "Nothing was restored: use --to for the other databases") from None
+            for name in refused:
+                catalog.drop(name, force=True)
         node.stop_all(STOP_TIMEOUT_SECONDS)
+    if refused:
+        raise DatabasesRefused(refused, f"{directory} has only the other databases, which are complete")
     return restored
 
 

@@ -8,13 +8,15 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
-from raftstorage.ops.backups.restore_targets import restore_to_cluster
+from raftstorage.ops.backups.restore_targets import _TemporaryNode, restore_to_cluster
 from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto.tids import MAX_CLIENT_TID, Z64
 from ZODB.Connection import TransactionMetaData
 
 from tests.support.in_process import SECONDS
+from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, start_nodes
 
 
@@ -31,9 +33,9 @@ def target(tmp_path):
         yield nodes.addresses
 
 
-def back_up(hosting, directory, headers):
-    """Commit a transaction to the database a for each (tid, status), and return the restore points of a backup."""
-    with closing(ClientStorage(f"{hosting.addresses}/a")) as storage:
+def back_up(hosting, directory, headers, name="a"):
+    """Commit a transaction to one database for each (tid, status), and return the restore points of a backup."""
+    with closing(ClientStorage(f"{hosting.addresses}/{name}")) as storage:
         for tid, status in headers:
             storage.tpc_begin(transaction := TransactionMetaData(), tid, status)
             storage.store(storage.new_oid(), Z64, b"data", "", transaction)
@@ -59,3 +61,21 @@ def test_refused_database_does_not_stop_the_restore_of_the_others(hosting, targe
         restore_to_cluster(sources, target, SECONDS)
     with closing(ClientStorage(f"{target}/b")) as storage:
         assert storage.lastTransaction() == last
+
+
+def test_directory_keeps_the_other_databases_and_nothing_of_a_refused_one(hosting, tmp_path):
+    last, backup = hosting.database("b").lastTransaction(), tmp_path / "backup"
+    back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")])
+    assert "cannot restore a " in run("restore", backup, "--all", "--dir", tmp_path / "restored", status=1)
+    with _TemporaryNode(tmp_path / "restored") as node:
+        catalog = Catalog(node.addresses, timeout=SECONDS)
+        assert {each.name: each.last_tid for each in catalog.list().databases} == {"1": Z64, "b": last}
+        catalog.create("a")
+        run("restore", backup, "--storage", "a", "--at", MAX_CLIENT_TID.hex(), "--to", f"{node.addresses}/a")
+
+
+@pytest.mark.thorough
+def test_no_directory_is_left_if_the_default_database_is_refused(hosting, tmp_path):
+    back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")], "1")
+    assert "--to" in run("restore", tmp_path / "backup", "--all", "--dir", tmp_path / "restored", status=1)
+    assert not (tmp_path / "restored").exists()
