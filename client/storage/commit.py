@@ -163,7 +163,7 @@ class Committer:
             admin.record_gap(cluster, gap_end)
         self._is_in_gap = is_packed
 
-    def close(self) -> None:
+    def end_copy(self) -> None:
         """Record the gap of a copy that has ended with a packed transaction."""
         try:
             self._track_gap(is_packed=False)

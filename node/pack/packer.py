@@ -146,6 +146,12 @@ class Packer:
                 self._propose(command, request, reply)
             else:
                 reply(self._no_op_response(request))
+        elif request.collect and self._is_copy_unfinished():
+            message = (
+                "cannot collect garbage: an import or restore has not finished, and its remaining transactions "
+                "may refer to any object. Finish it first. If it is complete, commit any transaction"
+            )
+            reply(failure_event(pb.INVALID, message))
         elif request.tid > max(timestamp_tid(wall_clock + MAX_FUTURE_SECONDS), self._engine.last_tid):
             reply(failure_event(pb.INVALID, "the pack time is in the future"))
         elif request.clock > timestamp_tid(wall_clock + MAX_CLOCK_SKEW_SECONDS):
@@ -198,6 +204,13 @@ class Packer:
                     unless_marked=waiting.unless_marked,
                 )
             )
+
+    def _is_copy_unfinished(self) -> bool:
+        """Return whether the latest transaction is in a gap whose end no copy has reported."""
+        engine = self._engine
+        if engine.site_role.heard:  # a replicator does not report the end, and only a complete site is promoted
+            return False
+        return engine.state.gaps.is_open_at(engine.last_tid) and engine.pack.tid < engine.last_tid
 
     def _is_superseded(self, request: pb.Pack) -> bool:
         """Return whether the latest pack already covers the request. Packs never go back to an earlier time.

@@ -19,6 +19,7 @@ from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import (
+    Z64,
     format_tid_time,
     is_relative_time,
     parse_point_in_time,
@@ -56,11 +57,21 @@ def require_past(cluster: Cluster, tid: bytes) -> None:
         raise ValueError(f"{format_tid_time(tid)} is in the future: give a time that is not later than now")
 
 
-def is_read_only_site(addresses: str, timeout: float) -> bool:
-    """Return whether the database is a secondary or fenced site."""
+def find_skip_reason(addresses: str, timeout: float) -> str:
+    """Return why a scheduled pack must skip the database, or "" if it may pack it."""
+    from raftstorage.ops.ancestry import read_position  # it imports ZODB
+
     with open_cluster(addresses, "pack", timeout) as cluster:
         _, role = admin.get_clock_and_site_role(cluster)
-    return bool(role.following or role.stopped)
+        if role.following or role.stopped:
+            return "only the primary site packs this database"
+        position = read_position(cluster)
+    # The rest of a copy can refer to objects that are garbage now. An empty database may be about to get a copy.
+    if position.last_tid == Z64:
+        return "the database is empty"
+    if position.epochs and position.epochs[-1].is_restored:
+        return "the database has had no commit since an import or restore, which may be unfinished"
+    return ""
 
 
 def list_collectable(addresses: str, chosen: Collection[str], timeout: float) -> set[str]:

@@ -54,8 +54,8 @@ def pack(
         bool,
         typer.Option(
             "--scheduled",
-            help="Like --all, for unattended runs: skip secondary and fenced databases and, if the cluster has "
-            "several databases, remove unreferenced objects only in those of --collect-in.",
+            help="Like --all, for unattended runs: skip secondary, fenced and newly copied databases and, if the "
+            "cluster has several databases, remove unreferenced objects only in those of --collect-in.",
         ),
     ] = False,
     collect_in: Annotated[
@@ -102,8 +102,8 @@ def pack(
         return Outcome(pack_module.as_json(state), "\n".join(lines), EXIT_NOT_COLLECTED if state.problem else 0)
 
     def pack_on_schedule(location: str) -> Outcome:
-        if pack_module.is_read_only_site(location, timeout):
-            return Outcome({"skipped": True}, "skipped: only the primary site packs this database")
+        if reason := pack_module.find_skip_reason(location, timeout):
+            return Outcome({"skipped": True}, f"skipped: {reason}")
         name = split_database(location)[1] or DEFAULT_DATABASE
         # A retry cannot help a pack that was unable to collect garbage, and `status` reports that problem.
         return pack_database(location, None if name in collectable else False)._replace(exit_code=0)

@@ -19,7 +19,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from ZODB.BaseStorage import copy
 from ZODB.Connection import TransactionMetaData
-from ZODB.POSException import ReadConflictError
+from ZODB.POSException import ReadConflictError, StorageError
 from ZODB.utils import p64
 
 
@@ -131,3 +131,16 @@ def test_a_backup_cannot_restore_a_segment_that_ends_inside_a_gap(tmp_path, monk
         storage.copyTransactionsFrom(source("  ppp "))
         writer.back_up(archive := Archive(open_store(f"{tmp_path}/backup")), storage.cluster)
     assert archive.manifest.ranges() == [(p64(1), p64(2)), (p64(5), p64(6))]
+
+
+@pytest.mark.parametrize("statuses", ["ppp", " pp"])
+@pytest.mark.parametrize("copy_all", [copy, lambda other, storage: storage.copyTransactionsFrom(other)])
+def test_no_garbage_is_collected_in_an_unfinished_gap(tmp_path, statuses, copy_all):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        with pytest.raises(OSError, match="interrupted"):
+            storage.copyTransactionsFrom(source(statuses, failing_at=2))
+        with pytest.raises(StorageError, match="import or restore has not finished"):
+            storage.pack()
+        copy_all(source(statuses, first=3), storage)
+        storage.pack()
+        assert storage.lastPack() == p64(3)

@@ -5,10 +5,12 @@ import os
 import socket
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
+from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.cluster import admin
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
@@ -23,6 +25,7 @@ from raftstorage.ops.commands import pack, sites
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
+from ZODB import DB
 from ZODB.blob import Blob
 
 from tests.support import in_process
@@ -244,6 +247,25 @@ def test_a_scheduled_pack_collects_only_where_that_is_safe(site):
         databases.pop(name, None)
         hosting.catalog.drop(name, force=True)
     assert collected() == {"1"}
+
+
+def test_a_scheduled_pack_waits_for_the_first_commit_after_a_copy(site, tmp_path):
+    hosting = site.start()
+    target = hosting.storage("shop")
+    run_pack = partial(site.command, "pack", "--days=0", "--scheduled", "--collect-in=shop")
+    with closing(DB(f"{tmp_path}/Data.fs")) as source:
+        write(source, page=PersistentMapping(text="kept"))
+        write(source, page=None)
+        target.copyTransactionsFrom(source.storage)
+        run_pack()
+        with source.transaction() as connection:
+            source.undo(source.undoLog(0, 1)[0]["id"], connection.transaction_manager.get())
+        rest = partial(source.storage.iterator, source.lastTransaction())
+        target.copyTransactionsFrom(SimpleNamespace(iterator=rest))
+    with (db := hosting.database("shop")).transaction() as connection:
+        assert connection.root()["page"]["text"] == "kept"
+    write(db, page=None)
+    assert "1 unreferenced object" in run_pack().stdout
 
 
 def test_pack_warns_on_a_terminal_before_it_removes_all_history(site, monkeypatch):
