@@ -130,8 +130,10 @@ def _normalize_location(text: str) -> str:
 
 
 def _normalize_retention(text: str) -> str:
-    rules = [f"{count}{unit}" for count, unit in zip(parse_retention(text), "dwmy", strict=True) if count]
-    return ",".join(rules) or "0d"
+    keep = parse_retention(text)
+    # Without a day of history, a prune would replace the newest segments, which the running backup keeps merging.
+    keep = keep._replace(days=max(1, keep.days))
+    return ",".join(f"{count}{unit}" for count, unit in zip(keep, "dwmy", strict=True) if count)
 
 
 def _fingerprint_key(path: str) -> str:

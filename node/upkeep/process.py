@@ -160,4 +160,6 @@ class JobProcess:
         self._pipes.close()
         if status < 0:
             return self._kill_reason or f"it was killed by signal {-status}"
-        return (self._last_warning or self._reported_error or f"it exited with status {status}") if status else ""
+        if status:
+            return self._last_warning or self._reported_error or f"it exited with status {status}"
+        return self._reported_error

@@ -151,7 +151,7 @@ class Schedule:
         job.failures += 1
 
     def record_exit(self, name: str, now: float, error: str) -> None:
-        """Record that a job has ended or could not start. `error` is empty if its exit status was 0."""
+        """Record that a job has ended or could not start. `error` is empty if it succeeded."""
         if error or JOBS[name].is_continuous:
             self._exits[name] += 1
             self.record_failure(name, now, error or "it exited unexpectedly")

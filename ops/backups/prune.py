@@ -17,6 +17,7 @@ from raftstorage.client.backup.manifest import BLOBS, GRACE_SECONDS, Archive, Ma
 from raftstorage.client.backup.stores import BackupError, File, Missing
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, plan_prune
+from raftstorage.ops.supervision import report_error
 from raftstorage.proto.retention import Retention as Retention
 from raftstorage.proto.retention import parse_retention as parse_retention
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid, previous_tid, timestamp_tid
@@ -129,7 +130,7 @@ def prune(
         archive.delete(_obsolete_files(archive, clock))
         archive.store.remove_partial_files()
     except BackupError as error:
-        log.warning("cannot delete obsolete backup files; a later prune tries again: %s", error)
+        _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}")
     manifest = archive.manifest
     plan = _plan(archive, keep, manifest.limit_clock(clock if now is None else now), keep_from)
     dropped = [part for part in manifest.parts if part not in plan.kept]
@@ -158,7 +159,7 @@ def prune(
         ]
         if pruned is not None and pruned.can_restore([*plan.required, *added]):
             return pruned
-        log.warning("%s was not pruned, because another run changed it meanwhile", archive.store.name)
+        _report_incomplete(f"{archive.store.name} was not pruned, because another run changed it meanwhile")
         return None
 
     try:
@@ -167,6 +168,12 @@ def prune(
         if _is_out_of_space(error):
             raise _prune_failed(archive, plan, error) from error
         raise
+
+
+def _report_incomplete(problem: str) -> None:
+    """Warn of work that was left undone. A node that has scheduled the prune counts it as failed, and retries."""
+    log.warning("%s", problem)
+    report_error(problem)
 
 
 def _plan(archive: Archive, keep: Retention, now: float, keep_from: bytes = MAX_TID) -> Plan:

@@ -66,3 +66,7 @@ def test_each_job_is_a_valid_command(job):
     while hasattr(command, "commands"):
         command = command.commands[words.pop(0)]
     assert ("here:1" in command.make_context(job, words).params.values()) == (job != "prune")
+
+
+def test_a_scheduled_prune_leaves_the_newest_segments_to_the_backup():
+    assert "--keep=1d,4w" in upkeep(backup="b", backup_keep="4w").build_command("prune", "here:1")

@@ -34,6 +34,7 @@ def run(tmp_path, monkeypatch):
         ("print('a warning', file=sys.stderr)", ""),
         ("sys.exit('raftstorage: no access')", "no access"),
         ("report_error('one database'); sys.exit(1)", "one database"),
+        ("report_error('not pruned')", "not pruned"),
         ("print('x' * 500_000); sys.exit(7)", "it exited with status 7"),
         ("signal.raise_signal(9)", "it was killed by signal 9"),
         ("sys.exit(os.environ['RAFTSTORAGE_BACKUP_KEY_FILE'])", "/the/key"),

@@ -236,7 +236,7 @@ def test_frequent_runs_prune_a_large_backup_once_a_day(site, monkeypatch):
 
 
 @pytest.mark.parametrize("merges", [False, True])
-def test_a_run_during_a_prune_loses_nothing(site, merges):
+def test_a_run_during_a_prune_loses_nothing(site, merges, monkeypatch):
     class Interrupted(DirectoryStore):
         """Lets another run publish just before the prune does."""
 
@@ -250,7 +250,9 @@ def test_a_run_during_a_prune_loses_nothing(site, merges):
                     compaction.compact(site.archive())
             super().create(name, data)
 
+    monkeypatch.setattr(prune_module, "report_error", (errors := []).append)
     site.prune(Retention(days=2), Interrupted(site.directory))
+    assert bool(errors) == merges
     assert days(listed(site.directory)) == [("2025-11-25" if merges else "2025-12-03", "2025-12-06")]
     assert verify(site.archive()) == []
 
