@@ -138,6 +138,8 @@ def _normalize_retention(text: str) -> str:
 
 def _fingerprint_key(path: str) -> str:
     """Return a short hash of the key, by which nodes notice that their keys differ. Comments do not count."""
+    if "AGE-SECRET-KEY-1" in path:  # the error below would copy the key to the log
+        raise ValueError("a key was given instead of a key file: save the key in a file, and give its path")
     try:
         lines = Path(path).read_bytes().splitlines()
     except OSError as error:

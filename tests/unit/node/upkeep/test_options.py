@@ -34,6 +34,7 @@ def test_spellings_of_one_value_do_not_count_as_a_difference(tmp_path):
         ({"offload_after": "1d"}, "add --blob-store"),
         ({"backup": "s3://b/p", "backup_keep": "7"}, "retention policy"),
         ({"backup": "s3://b/p", "backup_key_file": "missing.key"}, "cannot read"),
+        ({"backup": "s3://b/p", "backup_key_file": "AGE-SECRET-KEY-1QQ"}, "instead of a key file"),
         ({"backup": "s3://b/p", "blob_store": "s3://b"}, "overlap"),
         ({"backup": "s3://key:secret@b/p"}, "password"),
         ({"backup": "ftp://b/p"}, "invalid location"),
