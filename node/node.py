@@ -235,6 +235,7 @@ class Node:
             lease_ms=options.lease_ms,
             max_reservation_ms=options.max_reservation_ms,
             blob_store=absolute_location(options.blob_store),
+            follows=bool(self._upkeep.follow),
         )
         disk = self.disk = DiskWatcher(
             partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk),

@@ -24,7 +24,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
-from raftstorage.proto.sites import is_backup
+from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 
 #: Maximum length of a site's address list, in characters.
 MAX_SITE_ADDRESS_LENGTH = 1000
@@ -67,6 +67,15 @@ class Sites:
         replicated up to the tid of that pack. The same holds up to the end of a gap in the primary site's history.
         """
         return self.readable_from <= self._state.last_tid
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether the database has no transaction, role or secondary site. A replicator then makes it follow."""
+        return (
+            self._state.last_tid == Z64
+            and not self._state.site_role.heard
+            and not any(name.startswith(SITE_SUBSCRIBER_PREFIX) for name in self._subscriptions.by_name)
+        )
 
     def write_rejection(self, transaction: pb.Transaction) -> str:
         """Return why the site role forbids committing `transaction`, or "" if the role allows it."""

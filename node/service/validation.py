@@ -82,6 +82,7 @@ class SessionLimits:
             default that takes a few milliseconds.
         blob_store: The location from which offloaded blobs are served, or an empty string.
         max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
+        follows: The node has --follow, so its unused default database must not accept a first transaction.
     """
 
     max_record_bytes: int = 64 << 20
@@ -99,6 +100,7 @@ class SessionLimits:
     slice_objects: int = 0
     blob_store: str = ""
     max_reservation_ms: int = 10_000
+    follows: bool = False
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:

@@ -144,6 +144,10 @@ class WriteHandlers:
         if reason := self._driver.engine.sites.write_rejection(parsed):
             responder.reject(failure(pb.READ_ONLY, reason))
             return
+        if self._limits.follows and not self._driver.number and self._driver.engine.sites.is_unused:
+            reason = "this cluster was started with --follow and is read-only: write to the primary site"
+            responder.reject(failure(pb.READ_ONLY, reason))
+            return
         if parsed.HasField("in_place"):
             if (problem := self._check_in_place_restore(session, parsed, is_vote)) is not None:
                 responder.reject(problem)

@@ -33,7 +33,7 @@ def is_read_only_site(databases: Databases, *, follows: bool) -> bool:
         return False
     if role.stopped:  # the default database alone may have moved to another cluster
         return not any(each.last_tid != Z64 and not each.site_role.heard for each in databases.engines.values())
-    return bool(role.following) or (follows and not role.heard and databases.default.last_tid == Z64)
+    return bool(role.following) or (follows and databases.default.sites.is_unused)
 
 
 def find_separate_jobs(

@@ -22,11 +22,13 @@ from raftstorage.node.upkeep import facts, members, runner, supervisor
 from raftstorage.node.upkeep.schedule import JOBS, Schedule
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands import pack, sites
+from raftstorage.ops.sites.replicator import reserve_as_secondary
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
 from ZODB import DB
 from ZODB.blob import Blob
+from ZODB.POSException import ReadOnlyError
 
 from tests.support import in_process
 from tests.support.certificates import Authority
@@ -194,6 +196,15 @@ def test_the_replicator_is_restarted_and_other_jobs_wait_for_it(site):
     (first,) = site.processes.values()
     first.kill("a test killed it")
     site.wait_for(lambda: site.processes.get("follow", first) is not first)
+
+
+def test_a_new_secondary_site_refuses_writes_before_its_replicator_connects(site):
+    hosting = site.start(follow="127.0.0.1:1")
+    with pytest.raises(ReadOnlyError, match="started with --follow"):
+        hosting.database()
+    reserve_as_secondary(cluster := hosting.storage().cluster, "127.0.0.1:1")
+    admin.set_site_role(cluster, pb.Stand(open=pb.Open(takeover=os.urandom(16))))
+    write(hosting.database(), value=1)
 
 
 def test_a_replicator_that_waits_for_its_source_reports_progress(site, monkeypatch):
