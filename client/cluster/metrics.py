@@ -21,6 +21,8 @@ BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5
 #: Number of closed storages whose time series are retained. The limit matters for a program that opens many
 #: databases, such as one per customer.
 MAX_CLOSED_LABELS = 100
+#: If the metrics stay locked for this long, a storage's last update finishes in the background.
+CLOSE_TIMEOUT_SECONDS = 1.0
 
 
 class ConnectionStats(NamedTuple):
@@ -153,6 +155,9 @@ class _StatsPublisher(Collector):
                     gauge.set(0)
         self.publish()
 
+    def is_busy(self) -> bool:
+        return self._lock.locked()
+
     def is_watched(self, storage: str) -> bool:
         with self._lock:
             return any(label == storage for label, _ in self._watched.values())
@@ -192,7 +197,7 @@ class _StatsPublisher(Collector):
 
 
 _families: weakref.WeakKeyDictionary[CollectorRegistry, _Families] = weakref.WeakKeyDictionary()
-_lock = threading.RLock()  # reentrant: a signal handler may close a storage while its thread closes another
+_lock = threading.RLock()  # reentrant: a signal handler may open a storage while its thread opens another
 
 
 class Metrics:
@@ -244,6 +249,22 @@ class Metrics:
             if not families.publisher.is_watched(self._storage):
                 families.record_closed(self._storage)
 
+    def close(self) -> None:
+        """Publish the storage's statistics for the last time.
+
+        Another thread does the work, because the caller may be a signal handler that has interrupted the holder of
+        a lock: the publisher's, one in prometheus_client, or that of another storage's cache.
+        """
+        try:
+            thread = threading.Thread(
+                target=partial(self.watch_cache, None), name=f"{self._storage}-metrics", daemon=True
+            )
+            thread.start()
+        except RuntimeError:  # no thread can be started, for example at exit
+            self.watch_cache(None)
+        else:
+            thread.join(CLOSE_TIMEOUT_SECONDS)
+
     def count_conflict(self, kind: str) -> None:
         """Count a conflict. `kind` is "write", "read" or "resolved"."""
         self._families.conflicts.labels(self._storage, kind).inc()
@@ -253,8 +274,9 @@ class Metrics:
         self._families.blob_bytes.labels(self._storage, direction).inc(count)
 
     def publish(self) -> None:
-        """Copy the latest calls and the current cache statistics into the metrics."""
-        self._families.publisher.publish(self)
+        """Copy the latest calls and the cache statistics into the metrics, unless an update is in progress."""
+        if not self._families.publisher.is_busy():  # a signal handler cannot wait for the interrupted update
+            self._families.publisher.publish(self)
 
     def count_refusal(self, reason: int) -> None:
         """Count a rejected request. `reason` is pb.BUSY or pb.STORAGE_FULL."""

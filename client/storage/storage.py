@@ -331,7 +331,7 @@ class ClientStorage(ConflictResolvingStorage):
     def _release_resources(self) -> None:
         self._loader.close()
         self._opened.close()
-        self.cluster.metrics.watch_cache(None)
+        self.cluster.metrics.close()
         self._blobs.close()
 
     def getName(self) -> str:  # noqa: N802

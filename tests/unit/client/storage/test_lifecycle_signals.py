@@ -80,3 +80,54 @@ def test_close_during_a_commit_does_not_hang(
     )
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) > 100
+
+
+#: A program that receives a signal while it holds a lock of the metrics, once for each kind of lock.
+METRICS_PROGRAM = """
+import faulthandler, signal, sys, threading
+from prometheus_client import CollectorRegistry
+from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import cluster, metrics
+
+metrics.CLOSE_TIMEOUT_SECONDS = cluster.PUBLISH_INTERVAL_SECONDS = 0.0
+faulthandler.dump_traceback_later(50, exit=True)
+
+def while_publishing():
+    own = storage.cluster.metrics
+    get_stats = own.connection_stats
+    def interrupted():
+        own.connection_stats = get_stats
+        signal.raise_signal(signal.SIGTERM)
+        return get_stats()
+    own.connection_stats = interrupted
+    own.publish()
+
+def while_counting():
+    storage.cluster.metrics.uncounted_finishes.append(0.1)
+    with storage.cluster.metrics.commits._value._lock:
+        signal.raise_signal(signal.SIGTERM)
+
+def close(*_):
+    storage.close()
+
+def call_and_close(*_):
+    storage.getSize()
+    storage.close()
+
+for work, handler in (while_publishing, close), (while_publishing, call_and_close), (while_counting, close):
+    registry = CollectorRegistry()
+    storage = ClientStorage(sys.argv[1], name="app", registry=registry)
+    signal.signal(signal.SIGTERM, handler)
+    work()
+    assert storage.cluster.is_closed
+    for thread in threading.enumerate():
+        if thread.name == "app-metrics":
+            thread.join()
+    assert registry.get_sample_value("raftstorage_client_cut_off", {"storage": "app"}) == 0
+"""
+
+
+def test_close_during_an_update_of_the_metrics_does_not_hang(cluster) -> None:
+    command = [sys.executable, "-c", METRICS_PROGRAM, cluster.addresses]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
