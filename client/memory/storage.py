@@ -12,32 +12,28 @@ import tempfile
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import zope.interface
 from raftstorage.client.routing.payload import Record
+from raftstorage.client.storage.base import BaseStorage
 from raftstorage.client.storage.blob_staging import BlobReader
 from raftstorage.client.storage.commit import check_not_nested
+from raftstorage.client.storage.errors import OpenedBeforeFork
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.storage.snapshot_reader import NO_REVISION, ObjectRevision
+from raftstorage.client.storage.tpc import build_header
 from raftstorage.client.storage.transaction_reader import CommittedTransaction
 from raftstorage.client.storage.undo import (
-    Description,
+    Undo,
     describe,
-    parse_undo_id,
-    select_undoable,
-    specification_filter,
 )
+from raftstorage.client.zodb import POSException, blob, interfaces
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, timestamp_tid
-
-from ..storage.errors import OpenedBeforeFork
-from ..storage.tpc import build_header
-from ..storage.undo import Undo
-from ..zodb import ConflictResolvingStorage, POSException, blob, interfaces
 
 _storage_numbers = itertools.count(1)
 
@@ -254,7 +250,7 @@ class _OpenedInParent:
     interfaces.IExternalGC,
     interfaces.IBlobStorageRestoreable,
 )
-class MemoryStorage(ConflictResolvingStorage):
+class MemoryStorage(BaseStorage):
     """A ZODB storage that keeps its data in memory, for use as `ZODB.DB(MemoryStorage())`.
 
     The storage starts empty. Its data is lost when the process exits or the storage is garbage collected.
@@ -271,7 +267,6 @@ class MemoryStorage(ConflictResolvingStorage):
         self._commit_lock = threading.Lock()
         self._active: _ActiveTransaction | None = None
         self._last_oid = 0
-        self._wrapper: Any = None
         self._directory: tempfile.TemporaryDirectory[str] | None = None
         self._file_numbers = itertools.count(1)
         register_detach_after_fork(self)
@@ -310,14 +305,6 @@ class MemoryStorage(ConflictResolvingStorage):
     def __len__(self) -> int:
         return len(self.revisions.objects)
 
-    def __bool__(self) -> bool:
-        return True  # otherwise `__len__` would make an empty storage false
-
-    def registerDB(self, wrapper: Any) -> None:  # noqa: N802
-        """Register the database wrapper that uses this storage."""
-        super().registerDB(wrapper)
-        self._wrapper = wrapper
-
     # ---- reading -----------------------------------------------------------------------------------------------
 
     def lastTransaction(self) -> bytes:  # noqa: N802
@@ -350,34 +337,6 @@ class MemoryStorage(ConflictResolvingStorage):
         if found is not None or later is None or oid == Z64:
             raise POSException.POSKeyError(oid)
         return None
-
-    def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
-        """Load the current revision of an object.
-
-        Args:
-            oid: The object to load.
-            version: Ignored.
-
-        Returns:
-            `(data, serial)`.
-
-        Raises:
-            POSKeyError: The object does not exist or was deleted.
-        """
-        found = self.loadBefore(oid, AFTER_ALL_TIDS)
-        assert found is not None  # noqa: S101
-        return found[:2]
-
-    def getTid(self, oid: bytes) -> bytes:  # noqa: N802
-        """Return the serial of an object's current revision.
-
-        Args:
-            oid: The object.
-
-        Raises:
-            POSKeyError: The object does not exist or was deleted.
-        """
-        return self.load(oid)[1]
 
     def loadSerial(self, oid: bytes, serial: bytes) -> bytes:  # noqa: N802
         """Return the record of a specific revision.
@@ -444,43 +403,6 @@ class MemoryStorage(ConflictResolvingStorage):
     def supportsUndo(self) -> bool:  # noqa: N802
         """Return True, because the storage supports undo."""
         return True
-
-    def undo(
-        self, transaction_id: bytes, transaction: Any, leave: Callable[[bytes], bool] = lambda record: False
-    ) -> tuple[None, list[bytes]]:
-        """Undo a committed transaction. Call this between `tpc_begin` and `tpc_vote`.
-
-        See `ClientStorage.undo`.
-        """
-        return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
-
-    def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
-        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
-
-        See `ClientStorage.get_pending_record`.
-        """
-        record = self._require_active(transaction).records[oid]
-        return None if record.no_data else record.data
-
-    to_store = get_pending_record
-
-    def undoLog(  # noqa: N802
-        self,
-        first: int = 0,
-        last: int = -20,
-        filter: Callable[[Description], object] | None = None,  # noqa: A002
-    ) -> list[Description]:
-        """List the transactions that can be undone, newest first.
-
-        See `ClientStorage.undoLog`.
-        """
-        return select_undoable(self._iter_undoable, first, last, filter)
-
-    def undoInfo(  # noqa: N802
-        self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
-    ) -> list[Description]:
-        """Like `undoLog`, but return only the entries that contain all items of `specification`."""
-        return self.undoLog(first, last, specification_filter(specification))
 
     def _iter_undoable(self, wanted: int) -> Iterator[dict[str, Any]]:
         with self._lock:
@@ -571,34 +493,6 @@ class MemoryStorage(ConflictResolvingStorage):
             raise POSException.ConflictError(oid=oid, serials=(committed.tid, base), data=record.data or None)
         data = self.tryToResolveConflict(oid, committed.tid, base, record.data, committed.data)
         return record._replace(base_serial=committed.tid, data=data)
-
-    def tryToResolveConflict(  # noqa: N802
-        self,
-        oid: bytes,
-        committedSerial: bytes,  # noqa: N803 - ZODB's names
-        oldSerial: bytes,  # noqa: N803
-        newpickle: bytes,
-        committedData: bytes = b"",  # noqa: N803
-    ) -> bytes:
-        """Merge conflicting changes to an object, using the database's own conflict resolver if it has one.
-
-        Args:
-            oid: The object.
-            committedSerial: The serial of the committed revision.
-            oldSerial: The serial of the revision that the new record is based on.
-            newpickle: The new record.
-            committedData: The committed record, if the caller has it.
-
-        Returns:
-            The merged record.
-
-        Raises:
-            ConflictError: The conflict cannot be resolved.
-        """
-        resolve = getattr(self._wrapper, "resolve_conflict", None)
-        if resolve is not None:
-            return bytes(resolve(self, oid, committedSerial, oldSerial, newpickle, committedData))
-        return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
 
     def deleteObject(self, oid: bytes, serial: bytes, transaction: Any) -> None:  # noqa: N802
         """Delete an object as part of the transaction.

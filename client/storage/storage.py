@@ -2,8 +2,8 @@
 
 Use `ZODB.DB(ClientStorage("a:7441,b:7441,c:7441"))` or `ZODB.DB(ClientStorage("embedded:./data"))`.
 
-This module has the public methods. `Loader`, `Committer`, `BlobTransfer`, `HistoryReader` and `Packer`
-do the work.
+This module and `base.py` have the public methods. `Loader`, `Committer`, `BlobTransfer`, `HistoryReader` and
+`Packer` do the work.
 """
 
 from __future__ import annotations
@@ -12,9 +12,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Literal
 
 import zope.interface
@@ -25,7 +24,7 @@ from raftstorage.client.cluster.gc_marker import resolve_mark_conflict
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64
+from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.channels import UNIX_PREFIX
 from raftstorage.proto.transport.tls import TlsFiles, client_access
 
@@ -33,8 +32,9 @@ from ..cache import DEFAULT_BYTES, RecordCache
 from ..cluster import Call, Cluster
 from ..cluster.addresses import Addresses, list_addresses, normalize_location
 from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
-from ..zodb import ConflictResolvingStorage, POSException, interfaces
+from ..zodb import POSException, interfaces
 from ..zodb.blob_updates import protect_zodb_blob
+from .base import BaseStorage
 from .blobs import TEMPORARY_BLOB_DIR, BlobOptions, BlobTransfer, refuse_blob_storage_wrapper
 from .commit import Committer
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
@@ -57,7 +57,8 @@ from .pack import Packer
 from .persistent_cache import CachedCluster, open_cached
 from .readahead import MAX_BATCH_OBJECTS
 from .reservations import reserve_for_zodb_retry
-from .undo import Description, iter_undoable, parse_undo_id, select_undoable, specification_filter
+from .tpc import ActiveTransaction
+from .undo import Description, iter_undoable
 
 #: The environment variable that sets the default `zone`.
 ZONE_VARIABLE = "RAFTSTORAGE_ZONE"
@@ -75,7 +76,7 @@ CACHE_LOCK_TIMEOUT_SECONDS = 3.0
     interfaces.IExternalGC,
     interfaces.IPrefetchStorage,
 )
-class ClientStorage(ConflictResolvingStorage):
+class ClientStorage(BaseStorage):
     """A thread-safe ZODB storage that keeps its data in a cluster or in an embedded database.
 
     After `os.fork()`, only the parent can use the storage. In the child, every call except `close` raises
@@ -361,9 +362,6 @@ class ClientStorage(ConflictResolvingStorage):
         """Return the approximate number of objects in the database."""
         return self._size().objects
 
-    def __bool__(self) -> bool:
-        return True  # without this, an empty storage would be false because of `__len__`
-
     def _size(self) -> pb.SizeReply:
         with zodb_errors():
             return self.cluster.read(
@@ -514,21 +512,6 @@ class ClientStorage(ConflictResolvingStorage):
             ClientDisconnected: No suitable replica responded within `wait_timeout`.
         """
         return self._loader.load_before(oid, tid)
-
-    def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
-        """Return `(data, serial)` of an object's current revision. `version` is ignored.
-
-        Raises:
-            POSKeyError: The object does not exist.
-        """
-        found = self.loadBefore(oid, AFTER_ALL_TIDS)
-        if found is None:
-            raise POSException.POSKeyError(oid)
-        return found[:2]
-
-    def getTid(self, oid: bytes) -> bytes:  # noqa: N802
-        """Return the tid of an object's current revision. Raises POSKeyError if the object does not exist."""
-        return self.load(oid)[1]
 
     def loadSerial(self, oid: bytes, serial: bytes) -> bytes:  # noqa: N802
         """Return the data that transaction `serial` wrote for an object. Raises POSKeyError if there is none."""
@@ -966,71 +949,11 @@ class ClientStorage(ConflictResolvingStorage):
         refuse_blob_storage_wrapper()  # the only method that the wrapper's constructor calls
         return True
 
-    def undo(
-        self, transaction_id: bytes, transaction: Any, leave: Callable[[bytes], bool] = lambda record: False
-    ) -> tuple[None, list[bytes]]:
-        """Undo a committed transaction. Call this between `tpc_begin` and `tpc_vote`.
+    def _require_active(self, transaction: Any) -> ActiveTransaction:
+        return self._committer.require_active(transaction)
 
-        One transaction can undo several others in sequence. If an object was changed after the undone transaction,
-        conflict resolution may preserve that change. `tpc_vote` can raise ConflictError if other clients change
-        the same objects concurrently.
-
-        Args:
-            transaction_id: The tid to undo, or an `id` from `undoLog` or `undoInfo`.
-            transaction: The transaction passed to `tpc_begin`.
-            leave: Called with each object's record. Return true to leave that object unchanged.
-
-        Returns:
-            `(None, oids)`, with the oids of the changed objects.
-
-        Raises:
-            UndoError: The transaction cannot be undone. Nothing was changed.
-            Unsupported: A node is too old to support undo.
-        """
-        return None, self._committer.require_active(transaction).undo(parse_undo_id(transaction_id), leave)
-
-    def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
-        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
-
-        Args:
-            oid: The object id.
-            transaction: The transaction passed to `tpc_begin`.
-
-        Returns:
-            The record, or None if the transaction deletes the object.
-
-        Raises:
-            KeyError: The transaction has not stored the object.
-        """
-        record = self._committer.require_active(transaction).records[oid]
-        return None if record.no_data else record.data
-
-    to_store = get_pending_record
-
-    def undoLog(  # noqa: N802
-        self,
-        first: int = 0,
-        last: int = -20,
-        filter: Callable[[Description], object] | None = None,  # noqa: A002
-    ) -> list[Description]:
-        """List the transactions that can be undone, newest first.
-
-        Args:
-            first: The index of the first entry to return.
-            last: The index after the last entry to return or, if negative, minus the number of entries.
-            filter: Called with each entry. Only entries for which it returns true are counted and returned.
-
-        Returns:
-            A dictionary for each transaction, with `id`, `time` (seconds since 1970), `user_name`, `description`
-            (bytes) and the items of the transaction's extension.
-        """
-        return select_undoable(partial(iter_undoable, self.cluster, self.lastTransaction()), first, last, filter)
-
-    def undoInfo(  # noqa: N802
-        self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
-    ) -> list[Description]:
-        """Like `undoLog`, but return only the entries that contain all items of `specification`."""
-        return self.undoLog(first, last, specification_filter(specification))
+    def _iter_undoable(self, wanted: int) -> Iterator[Description]:
+        return iter_undoable(self.cluster, self.lastTransaction(), wanted)
 
     # ---- packing -----------------------------------------------------------------------------------------
 
@@ -1083,39 +1006,8 @@ class ClientStorage(ConflictResolvingStorage):
 
     # ---- conflicts -------------------------------------------------------------------------------------
 
-    def tryToResolveConflict(  # noqa: N802
-        self,
-        oid: bytes,
-        # ZODB defines these names
-        committedSerial: bytes,  # noqa: N803
-        oldSerial: bytes,  # noqa: N803
-        newpickle: bytes,
-        committedData: bytes = b"",  # noqa: N803
-    ) -> bytes:
-        """Merge two concurrent changes of an object.
-
-        If the registered database has a `resolve_conflict` method, that method is used instead of ZODB's conflict
-        resolution, because such a database finds classes in its own way.
-
-        Args:
-            oid: The object id.
-            committedSerial: The tid of the revision that another transaction has committed.
-            oldSerial: The tid of the revision that both changes are based on.
-            newpickle: The record that this transaction wants to store.
-            committedData: The committed record, if the caller already has it.
-
-        Returns:
-            The merged record.
-
-        Raises:
-            ConflictError: The changes cannot be merged.
-        """
-        if oid == Z64 and committedData:
+    def _resolve_mark_conflict(self, oid: bytes, old_serial: bytes, committed: bytes, new: bytes) -> bytes | None:
+        if oid == Z64 and committed:
             with suppress(POSException.POSKeyError):  # the old revision was packed, or is in a DemoStorage's base
-                marked = resolve_mark_conflict(self.loadSerial(oid, oldSerial), committedData, newpickle)
-                if marked is not None:
-                    return marked
-        resolve = getattr(self._notifier.wrapper, "resolve_conflict", None)
-        if resolve is not None:
-            return bytes(resolve(self, oid, committedSerial, oldSerial, newpickle, committedData))
-        return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
+                return resolve_mark_conflict(self.loadSerial(oid, old_serial), committed, new)
+        return None
