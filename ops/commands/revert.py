@@ -212,7 +212,7 @@ def _open_snapshot(
         with db.at(_resolve_time(db, at)) as past:
             yield past, format_tid_time(parse_point_in_time(at)), lambda oids: None
         return
-    from raftstorage.ops.inspection.revert_source import RevertSource
+    from raftstorage.ops.backups.revert_source import RevertSource
 
     source = RevertSource(backup, at, db.storage, force=force)
     with open_database(source.backup) as old, old.connect() as past:

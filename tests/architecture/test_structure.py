@@ -143,6 +143,15 @@ def test_packages_respect_layers(part: str, layers: tuple[str, ...]) -> None:
     assert wrong == set()
 
 
+def test_packages_of_ops_have_no_import_cycles() -> None:
+    graph: dict[str, set[str]] = {}
+    for path in source_files("ops"):
+        package = path.relative_to(ROOT / "ops").parts[0].removesuffix(".py")
+        imported = {name.split(".")[2] for name in imports_of(path) if name.startswith("raftstorage.ops.")}
+        graph.setdefault(package, set()).update(imported - {package})
+    assert find_cycles(graph) == []
+
+
 def test_only_one_module_inspects_the_stack() -> None:
     inspection = re.compile(r"\b(_getframe|currentframe|f_back|f_locals|inspect\.stack|walk_stack)\b")
     found = [

@@ -10,10 +10,9 @@ from raftstorage.client.zodb import POSException
 from raftstorage.ops.ancestry import compare_restore_point, read_position, was_committed_separately
 from raftstorage.ops.backups.restore_targets import find_backup
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.inspection.log import revisions_of
 from raftstorage.proto.epochs import Ancestry
 from raftstorage.proto.tids import Z64, next_tid
-
-from .log import revisions_of
 
 #: The number of records, from each end of a backup, that are looked up in the database to find common history.
 MAX_COMPARED_RECORDS = 1000
