@@ -46,7 +46,7 @@ MAX_OID_ALLOCATION = 1 << 20
 class Engine:
     """The state machine of one database. It dispatches each of the database's log entries to a component.
 
-    An entry within MAX_FRAGMENT_BYTES and MAX_FRAGMENT_ITEMS takes a few milliseconds.
+    A large transaction arrives in fragments, so that applying one entry takes only milliseconds.
 
     The engine belongs to one thread. Other threads may call only `Reader.try_load`, `Reader.try_load_many` and
     `Commits.has_serials`. After the database is dropped, every access to the store raises DatabaseDropped.

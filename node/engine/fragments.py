@@ -24,11 +24,6 @@ from raftstorage.node.engine.types import MAX_CONFLICTS, Conflict
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
-#: Maximum size of a fragment in bytes. A larger transaction should be split into fragments.
-MAX_FRAGMENT_BYTES = 256 << 10
-#: Maximum number of records and read checks in a fragment, so that applying it takes only a few milliseconds.
-MAX_FRAGMENT_ITEMS = 500
-
 
 @dataclass
 class FragmentSequence:

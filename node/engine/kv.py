@@ -206,16 +206,9 @@ class MemoryStore:
         return iter(())
 
     def checkpoint(self, directory: Path) -> None:
-        """Write a dump of the store into a new directory, which `from_checkpoint` can read."""
+        """Write a dump of the store to the file `memory` in a new directory."""
         directory.mkdir()
         (directory / "memory").write_bytes(self.dump())
-
-    @classmethod
-    def from_checkpoint(cls, directory: Path) -> MemoryStore:
-        """Create a store from the checkpoint in `directory`."""
-        store = cls()
-        store.load((directory / "memory").read_bytes())
-        return store
 
     def dump(self) -> bytes:
         """Serialize all items in the format that `load` reads."""

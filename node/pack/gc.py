@@ -250,7 +250,6 @@ class GarbageCollector:
         self._unsaved_objects = 0  # Objects processed since the marks were last saved to the log.
         self._is_sweeping = False
         self.problem = ""
-        self.is_finished = False
         #: True if the last proposal was rejected because of a leadership transfer. The transfer may fail, so the
         #: caller should retry soon.
         self.is_proposal_rejected = False
@@ -274,7 +273,6 @@ class GarbageCollector:
         try:
             return next(self._work)
         except StopIteration:
-            self.is_finished = True
             return False
 
     # The generators below yield True after each unit of work, and False when they must wait for the log.

@@ -53,8 +53,6 @@ ACCEPT_RETRY_SECONDS = 0.1
 _UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _TIMEOUT = re.compile(r"(\d{1,8})([HMSmun])")
 
-#: An RPC handler. It receives the request or request stream, and a grpc.aio-style context.
-Handler = Callable[[Any, Any], Any]
 #: An authorization hook, called with the method name, the call, and a function that serves the call. It either
 #: serves the call or aborts it before any message is read.
 Guard = Callable[[str, "ServerCall", Callable[[], Awaitable[None]]], Awaitable[None]]

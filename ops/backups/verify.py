@@ -11,7 +11,7 @@ from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import IndexEntry, Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.proto.records import references
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import MAX_TID, Z64
 
 #: Maximum number of references to missing objects that are examined.
 MAX_DANGLING_REFERENCES = 1000
@@ -106,7 +106,7 @@ def _reachable_oids(archive: Archive, chain: list[SegmentInfo]) -> set[bytes]:
         oid = left.pop()
         for part in reversed(chain):
             segment = archive.segment(part)
-            entry = segment.find(oid, b"\xff" * 8)
+            entry = segment.find(oid, MAX_TID)
             if entry is not None:
                 for other in _references(segment.load(entry).data or b""):
                     if other not in seen:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftstorage.node.engine.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS
 from raftstorage.proto import storage_pb2 as pb
+
+#: The default limits of a fragment: its size, and its number of records and read checks.
+MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS = 256 << 10, 500
 
 
 def split_into_fragments(

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 from raftstorage.node.engine import schema
-from raftstorage.node.engine.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS
 from raftstorage.node.engine.reader import MAX_CHANGED_BYTES, MAX_HISTORY_BYTES, MAX_HISTORY_ITEMS, MAX_PAGE_ITEMS
 from raftstorage.node.engine.types import Z64, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import StoreEngine
-from tests.support.fragments import split_into_fragments
+from tests.support.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS, split_into_fragments
 from tests.unit.node.engine.commands import change, entry, everything, feed, in_fragments, p64
 from tests.unit.node.engine.counting_store import CountingStore
 

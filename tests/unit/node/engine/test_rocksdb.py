@@ -33,7 +33,11 @@ ROOT = Path(__file__).parents[4]
 
 def opened(engine: StoreEngine, directory: Path) -> KeyValueStore:
     """Open a store in `directory` of the same type as the engine's store."""
-    return MemoryStore.from_checkpoint(directory) if isinstance(engine, MemoryEngine) else RocksStore(directory)
+    if not isinstance(engine, MemoryEngine):
+        return RocksStore(directory)
+    store = MemoryStore()
+    store.load((directory / "memory").read_bytes())
+    return store
 
 
 #: A log with unfragmented commits, committed and aborted fragment sequences, and large records.
