@@ -202,7 +202,7 @@ def parse_point_in_time(text: str, apply_zone: Callable[[datetime], datetime] = 
         return seconds_to_tid(time.time() - seconds_ago)
     found = _ISO_TIME.fullmatch(text)
     try:
-        if found is None:
+        if found is None or found["hour"] == "24":  # only Python 3.14 and later would accept 24:00
             raise ValueError
         zone = (found["zone"] or "").upper().replace("UTC", "Z")
         clock = ":".join(found[part] or "00" for part in ("hour", "minute", "second"))

@@ -157,7 +157,8 @@ def _date_advice(notation: Notation, for_csv: str) -> str:
 def parse_time(text: str) -> time:
     if match := _TWELVE_HOUR.fullmatch(text):
         text = f"{int(match['hour']) % 12 + (12 if match['half'] in 'pP' else 0)}{match['rest']}"
-    if ":" not in text:
+    # Python 3.14 reads 24:00 as 00:00, which would move the end of a day to its start.
+    if ":" not in text or text.startswith("24"):
         raise ValueError("it is not a time, such as 23:59")
     text = re.sub(r" ?(?:UTC|Z)$", "+00:00", re.sub(r" (?=[+-])", "", text))
     return time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)

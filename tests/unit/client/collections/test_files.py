@@ -206,6 +206,7 @@ def test_an_ambiguous_number_follows_the_option_or_the_other_values(invoices, te
         (load_csv, b"issued\n13/01/2026\n01/13/2026", r"row 3: .*month must be in"),
         (load_csv, b"issued\n1.2.26", r"row 2: .*four-digit year"),
         (load_csv, b"issued\n2026-01-01 12:00", r"row 2: .*time of day"),
+        (load_csv, b"issued\n2026-01-01 24:00", r"row 2: .*not a time"),
         (load_csv, b"number\n9.78E+12", r"row 2: .*digits may be lost"),
         (load_csv, b"number\n1.5", r"row 2: .*not an integer"),
         (load_csv, b"total\n" + b"9" * 5000, r"row 2: .*not a number"),
