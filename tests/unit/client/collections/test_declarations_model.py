@@ -5,6 +5,7 @@ from itertools import repeat
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import repair
+from raftstorage.client.collections.index_trees import Entries, Uniques
 
 from tests.unit.client.collections.random_changes import Library
 
@@ -14,6 +15,9 @@ from tests.unit.client.collections.random_changes import Library
 )
 def test_indexes_match_the_members_while_declarations_change(seed, monkeypatch):
     monkeypatch.setattr(repair, "_batch_sizes", lambda: repeat(4))
+    for tree in (Entries, Uniques) if seed % 4 > 1 else ():  # deep trees from few members
+        monkeypatch.setattr(tree, "max_leaf_size", 2)
+        monkeypatch.setattr(tree, "max_internal_size", 3)
     with open_database("memory:") as db:
         library = Library(db, seed, declares=0.25, bulk=3)
         try:
