@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 MAX_NAME_CHARACTERS = 100
 #: Number of characters at the end of a subscriber name that come from the backup's id.
 BACKUP_ID_CHARACTERS = 8
+#: The errors that a continuous backup retries. Missing is raised if the disk is unmounted during a segment.
+RETRYABLE_ERRORS = (TransientError, OSError, Missing)
 #: Bounds of the backoff between attempts while the database or the store is unreachable.
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 15.0
 #: Attempts of a run while the store is unavailable. Each attempt keeps the segments that earlier ones published.
@@ -179,16 +181,12 @@ class BackupJob:
             time.sleep(pause)
             try:
                 done = self._run_attempt()
-            # Missing is raised if the disk is unmounted in the middle of a segment.
-            except (TransientError, OSError, Missing) as error:
+            except RETRYABLE_ERRORS as error:
                 if str(error) != last_error:
                     log.warning("backup failed, will retry: %s", error)
                     if isinstance(error, BackupError):
                         self.report_if_missing()
-                last_error, pause = (
-                    str(error),
-                    min(max(2 * pause, MIN_BACKOFF_SECONDS), max(every, MAX_BACKOFF_SECONDS)),
-                )
+                last_error, pause = str(error), increase_backoff(pause, every)
                 continue
             if last_error:
                 log.warning("backup resumed, and is complete up to %s", format_tid_time(done.last))
@@ -210,6 +208,11 @@ class BackupJob:
         except ClusterError as error:
             if self._cluster.limits.level >= SUBSCRIPTIONS_LEVEL:  # older nodes do not track backups
                 self._warn("subscribe", f"packs may not wait for this backup, and status may omit it: {error}")
+
+
+def increase_backoff(pause: float, every: float) -> float:
+    """Return the seconds to wait after a failed round, given the previous pause and the usual interval."""
+    return min(max(2 * pause, MIN_BACKOFF_SECONDS), max(every, MAX_BACKOFF_SECONDS))
 
 
 def is_due(deadline: float, period: float) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -12,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raftstorage.client.backup.manifest import CLEANUP_INTERVAL_SECONDS, DATABASES, IDLE_PUBLISH_INTERVAL_SECONDS
-from raftstorage.client.backup.stores import BackupError, Missing, Unavailable
+from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.cluster.connect import open_cluster
@@ -24,13 +23,13 @@ from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_clu
 from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.ops.backups.job import (
     MAX_ATTEMPTS,
-    MAX_BACKOFF_SECONDS,
-    MIN_BACKOFF_SECONDS,
     PRUNE_INTERVAL_SECONDS,
     RETRY_SECONDS,
+    RETRYABLE_ERRORS,
     BackupJob,
     FilesLost,
     check_location,
+    increase_backoff,
     is_due,
     start_backup_job,
 )
@@ -42,8 +41,6 @@ from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.databases import is_default_name, join_database
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, timestamp_tid
 from transaction.interfaces import TransientError
-
-log = logging.getLogger(__name__)
 
 #: Number of databases that are backed up concurrently.
 MAX_CONCURRENT_DATABASES = 4
@@ -348,9 +345,9 @@ class BackupSetJob(ExitStack):
             time.sleep(pause)
             try:
                 result, pause = self.run(), every
-            except (TransientError, OSError, Missing) as error:
+            except RETRYABLE_ERRORS as error:
                 result = PassResult({}, {}, None, [f"backup failed, will retry: {error}"])
-                pause = min(max(2 * pause, MIN_BACKOFF_SECONDS), max(every, MAX_BACKOFF_SECONDS))
+                pause = increase_backoff(pause, every)
             yield result
 
 

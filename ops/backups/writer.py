@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -43,7 +42,6 @@ from raftstorage.proto.util.files import start_writeback
 if TYPE_CHECKING:
     from raftstorage.client.cluster import Cluster
 
-log = logging.getLogger(__name__)
 
 #: A segment is closed and published at this size, so that a later failure does not lose it.
 MAX_SEGMENT_BYTES = 1 << 30

@@ -22,6 +22,7 @@ from raftstorage.ops.options import (
 )
 from raftstorage.ops.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
+    MAX_TID,
     TIME_FORMAT_HELP,
     Z64,
     check_point_in_time,
@@ -58,7 +59,7 @@ def log(
     object counts and sizes. Piped output has exact times and no header.
     """
     first = parse_point_in_time(since) if since else Z64
-    last = parse_point_in_time(until) if until else b"\xff" * 8
+    last = parse_point_in_time(until) if until else MAX_TID
     only = parse_oid(oid) if oid else None
     with open_client(addresses, wait_timeout, "log", inspect_only=True) as storage:
         from raftstorage.ops.inspection import log as module
