@@ -13,7 +13,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import cached_property, partial
-from inspect import get_annotations
 from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 
@@ -25,6 +24,7 @@ from .conditions import ALL_KEYS, Condition, contains_key, intersect_ranges
 from .declared import EACH, AnyIndex, default_of, has_none_as_default, is_computed, is_multivalued, is_nocase
 from .index_set import IndexedCollection
 from .index_trees import Uniques
+from .introspection import read_annotations
 from .scan import KEY_LOOKUP_COST, Range, estimate_total, find_member_ids, scan_range
 from .sort_keys import NONE, NUMBER, OBJECT, Key, sort_key
 from .type_check import require_same_database, require_searchable_type
@@ -142,7 +142,7 @@ class QueryContext:
                 if name in state:
                     return
                 require_stored(cls, name)
-                if hasattr(cls, name) or any(name in get_annotations(each) for each in cls.__mro__):
+                if hasattr(cls, name) or any(name in read_annotations(each) for each in cls.__mro__):
                     return
                 names.update(state)
         if names:

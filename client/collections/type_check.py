@@ -12,7 +12,6 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
-from inspect import get_annotations
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 from uuid import UUID
@@ -20,6 +19,7 @@ from uuid import UUID
 from persistent import Persistent
 
 from .index_set import IndexSet
+from .introspection import read_annotations
 from .sort_keys import (
     BYTES,
     DATETIME,
@@ -98,7 +98,7 @@ _origin: Callable[[Any], Any] = get_origin
 def _annotated_type(cls: Any, name: str) -> Any:
     """Return an attribute's annotated class, ignoring `| None`. Returns None if unknown or another union."""
     for each in cls.__mro__:
-        found = get_annotations(each).get(name)
+        found = read_annotations(each).get(name)
         if found is None:
             continue
         if isinstance(found, str):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import json
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet, Set
@@ -15,6 +14,7 @@ from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 
 from ..attributes import is_slot
+from ..introspection import read_annotations
 from .containers import copy_with_contents
 from .schema import constructor_parameters, required_attributes
 
@@ -81,7 +81,7 @@ def _is_declared(cls: type, name: str) -> bool:
     """Return whether the class has a descriptor or an annotation for an attribute."""
     if dataclasses.is_dataclass(cls):  # An `InitVar` has an annotation, but is only an argument.
         return any(field.name == name for field in dataclasses.fields(cls))
-    return hasattr(cls, name) or any(name in inspect.get_annotations(each) for each in cls.__mro__)
+    return hasattr(cls, name) or any(name in read_annotations(each) for each in cls.__mro__)
 
 
 def _read_only_error(cls: type, name: str) -> ValueError:

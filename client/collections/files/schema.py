@@ -8,6 +8,8 @@ from functools import lru_cache
 from types import MemberDescriptorType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, ClassVar, Union, get_args, get_origin, get_type_hints
 
+from ..introspection import read_annotations, read_signature
+
 #: The type of an attribute that has no annotation, or an annotation that cannot be evaluated.
 UNKNOWN: Any = object()
 
@@ -19,7 +21,7 @@ def attribute_types(cls: Any) -> dict[str, Any]:
     """Return the type of each attribute that a class annotates or that its constructor accepts."""
     found: dict[str, Any] = {}
     for owner in reversed(cls.__mro__):
-        for name, annotation in inspect.get_annotations(owner).items():
+        for name, annotation in read_annotations(owner).items():
             hint = _evaluate(annotation, owner)
             if hint is not ClassVar and _origin(hint) is not ClassVar and not name.startswith(("_p_", "_v_")):
                 found[name] = hint
@@ -47,7 +49,7 @@ def _evaluate(annotation: Any, owner: type) -> Any:
 def constructor_parameters(cls: Any) -> dict[str, inspect.Parameter]:
     if not inspect.isfunction(cls.__init__):
         return {}
-    _, *parameters = inspect.signature(cls.__init__).parameters.values()
+    _, *parameters = read_signature(cls.__init__).parameters.values()
     return {each.name: each for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}
 
 
