@@ -19,7 +19,7 @@ from ..errors import InvalidFile
 from .instances import create_instance, update_attribute
 from .notation import JSON_NOTATION, Notation
 from .schema import UNKNOWN, attribute_types, required_attributes, split_optional
-from .values import Parser, empty_value, make_parser, stored_attributes, to_json
+from .values import Parser, empty_value, make_parser, reference_type, stored_attributes, to_json
 
 References = Mapping[str, Collection[Any]]
 #: The location of a row or line for messages, and its unparsed values by attribute.
@@ -75,7 +75,7 @@ class Loader:
         for name, target in self._references.items():
             if not isinstance(target, Collection) or not target.key_attributes:
                 raise TypeError(f"references[{name!r}] must be a collection with a key, not {target!r}")
-            if self.types[name] in (UNKNOWN, Any, object):
+            if split_optional(self.types[name])[0] in (UNKNOWN, Any, object):
                 self.types[name] = _member_class(target) | None
         self._exact = {name: name for name in self.types} | dict(columns or {})
         self._by_spelling: dict[str, set[str | None]] = {}
@@ -112,11 +112,11 @@ class Loader:
 
     def parser(self, name: str, notation: Notation, where: str) -> Parser:
         try:
-            resolve = {}
+            hint, resolve = self.types[name], {}
             if (target := self._references.get(name)) is not None:
                 parse_key = self._key_parser(target, notation)
                 resolve[_member_class(target)] = lambda value: self._look_up(target, parse_key(value))
-            hint = self.types[name]
+                hint = reference_type(hint, _member_class(target))
             is_automatic = name == self._collection.automatic_key_attribute and hint is not UNKNOWN
             return make_parser(hint | None if is_automatic else hint, notation, resolve)
         except TypeError as error:

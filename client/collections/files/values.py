@@ -14,6 +14,7 @@ from decimal import Decimal
 from enum import Enum, EnumType, Flag
 from functools import partial
 from numbers import Integral
+from types import GenericAlias
 from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
@@ -105,6 +106,8 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
         return base64.b64encode(value).decode()
     if isinstance(value, Persistent) and (names := _key_attributes(value, target)):
         key = [to_json(state_of(value).get(name), None, depth - 1) for name in names]
+        if any(state_of(value).get(name) is None for name in names):
+            raise TypeError(f"the {type(value).__name__} has no key yet. Call rebuild() on its collection")
         return key if len(key) > 1 else key[0]
     if isinstance(value, list | tuple | PersistentList):
         return list(map(convert, value))
@@ -162,6 +165,36 @@ def empty_value(hint: Any) -> Any:
     return None if factory in (None, tuple) else factory()  # Tuples may have to be unique.
 
 
+def reference_type(hint: Any, target: Any) -> Any:
+    """Return the type of an attribute that refers to instances of `target`, as all items of an untyped list do.
+
+    Raises TypeError for another untyped container, which would get keys in place of the objects.
+    """
+    container, is_optional = split_optional(hint)
+    cls, leaves = get_origin(container) or container, _leaf_types(container)
+    if cls in _SEQUENCES and get_args(container) in ((), (Any,), (Any, ...)):
+        typed = GenericAlias(cls, (target, ...) if cls is tuple else target)
+        return typed | None if is_optional else typed
+    if Any in leaves and not any(
+        isinstance(each, type)
+        and (each in target.__mro__ or target in each.__mro__ or dataclasses.is_dataclass(each))
+        for each in leaves
+    ):
+        raise TypeError(
+            "its type does not show which of its values are references. Pass a type such as "
+            f"dict[str, {target.__name__}] in types="
+        )
+    return hint
+
+
+def _leaf_types(hint: Any) -> list[Any]:
+    """Return the types of the keys and items in nested containers. An undeclared type is `Any`."""
+    hint = split_optional(hint)[0]
+    if (get_origin(hint) or hint) not in _SEQUENCES | _MAPPINGS:
+        return [Any if hint is object else hint]
+    return [leaf for each in get_args(hint) or (Any,) for leaf in _leaf_types(each)]
+
+
 def make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], depth: int = MAX_DEPTH) -> Parser:
     """Return the parser for a type. `resolve` has, by class, the parsers that look up references by key.
 
@@ -175,6 +208,9 @@ def make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], d
     def parse_or_none(value: Any) -> Any:
         if value is not None and (value != "" or accepts_empty):
             return parse(value)
+        if value == "" and parse in resolve.values():  # A member may have the empty string as its key.
+            with suppress(ValueError, TypeError):
+                return parse(value)
         if not is_optional:
             raise ValueError("it is empty, but the attribute's type does not allow None")
         return None
