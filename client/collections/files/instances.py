@@ -96,8 +96,12 @@ def _conform(value: Any, held: Any, format_value: Formatter = lambda value: None
     A `PersistentList` must not become a list, whose changes would not be stored. `held` may be shared with other
     objects, so it is never changed.
     """
-    if isinstance(value, Persistent) and (value._p_oid is not None or not isinstance(held, type(value))):
-        return value  # a reference, or a persistent container that an annotation asks for
+    if isinstance(value, Persistent) and value._p_oid is not None:
+        return value  # a reference
+    if isinstance(value, Persistent) and not isinstance(held, type(value)):  # an annotation asks for this type
+        if type(value) not in (PersistentList, PersistentMapping) or not _are_similar_containers(held, value):
+            return value
+        held = type(value)(held)
     conform = partial(_conform, format_value=format_value)
     if isinstance(value, Mapping) and isinstance(held, MutableMapping):
         own = dict(held.items())
@@ -167,11 +171,15 @@ def _has_items(value: Any) -> bool:
     return type(value) in (tuple, frozenset) or isinstance(value, MutableSequence | MutableSet)
 
 
+def _are_similar_containers(held: Any, value: Any) -> bool:
+    are_mappings = isinstance(held, MutableMapping) and isinstance(value, Mapping)
+    return are_mappings or (_has_items(held) and _has_items(value))
+
+
 def _empty_like(sibling: Any, value: Any) -> Any:
     """Return an empty container like `sibling` for the new item `value`, or None if that type does not suit it."""
     if isinstance(value, Persistent) and value._p_oid is not None:
         return None
     if isinstance(sibling, Set | deque) and not isinstance(value, Set):  # it could drop or reorder items
         return None
-    is_mapping = isinstance(sibling, MutableMapping) and isinstance(value, Mapping)
-    return copy_with_contents(sibling, ()) if is_mapping or (_has_items(sibling) and _has_items(value)) else None
+    return copy_with_contents(sibling, ()) if _are_similar_containers(sibling, value) else None

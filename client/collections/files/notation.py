@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from fractions import Fraction
 from typing import NamedTuple
 
 #: Longer numbers, dates and durations are refused without being parsed.
@@ -169,7 +170,7 @@ def parse_duration(text: str) -> timedelta:
     if match is None:
         raise ValueError("it is not a duration, such as 1:30:00 or PT1H30M")
     days, hours, minutes = (int(match.groupdict().get(unit) or 0) for unit in "dhm")
-    found = timedelta(days, hours=hours, minutes=minutes, microseconds=int(Decimal(match["s"] or 0).scaleb(6)))
+    found = timedelta(days, hours=hours, minutes=minutes, microseconds=int(Fraction(match["s"] or 0) * 10**6))
     return -found if match["sign"] else found
 
 

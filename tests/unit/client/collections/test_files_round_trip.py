@@ -5,13 +5,14 @@ import random
 from collections import OrderedDict, namedtuple
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
-from decimal import Decimal
+from decimal import Decimal, localcontext
 from http import HTTPMethod
 from typing import Any
 
 import pytest
 from persistent import Persistent
 from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
 from raftstorage.client.collections import Collection, dump_csv, dump_jsonl, load_csv, load_jsonl
 
 from tests.unit.client.collections.invoices import Thing
@@ -106,3 +107,14 @@ def test_a_new_list_next_to_a_set_keeps_its_items(connection):
 
 def test_an_ordered_mapping_can_be_reordered(connection):
     assert list(reload(connection, OrderedDict(a=0, b=0), dict, ('"a": 0, "b"', '"b": 0, "a"'))) == ["b", "a"]
+
+
+@pytest.mark.parametrize(("value", "hint"), [([Decimal(1), NOON], PersistentList), ({7: NOON}, PersistentMapping)])
+def test_a_container_that_becomes_persistent_keeps_its_unedited_items(connection, value, hint):
+    found = reload(connection, value, hint)
+    assert (type(found), found) == (hint, value)
+
+
+def test_a_duration_does_not_depend_on_the_decimal_context(connection):
+    with localcontext(prec=4):
+        assert reload(connection, timedelta(seconds=12345), timedelta) == timedelta(seconds=12345)
