@@ -147,3 +147,17 @@ def test_a_large_deletion_calls_an_overridden_discard_in_query_order(connection)
     assert things.find().order_by("number").delete() == 30
     connection.transaction_manager.commit()
     assert (things.archive, len(things), things.check()) == (list(range(-29, 1)), 0, [])
+
+
+@pytest.mark.parametrize("job", ["groups", "dump"])
+def test_objects_that_join_the_database_during_a_read_keep_their_state(connection, things, job):
+    new = [Thing(number=-n) for n in range(1, 41)]
+    if job == "dump":
+        dump_jsonl(map(things.add, new), io.StringIO())
+    else:
+        for number, owner in enumerate(new):
+            things[number].owner = owner
+        assert len(things.find().group_by("owner").count()) == 41
+    connection.transaction_manager.commit()
+    connection.cache.minimize()
+    assert [vars(thing._p_activate() or thing) for thing in new] == [{"number": -n} for n in range(1, 41)]
