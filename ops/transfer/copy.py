@@ -192,6 +192,7 @@ def copy(
                 _copy_transactions(source, target, following, outcome, bars, current_only)
         else:
             target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
+        copied_at = cluster.position()  # the receipt must not cover a pack that follows the next check
         if isinstance(target, ClusterEndpoint) and target is cluster and target.may_have_collected(position):
             # The new transactions may need objects of earlier runs, and so may the next run's transactions.
             outcome.lacks_garbage, verify = True, verify is not False
@@ -209,7 +210,7 @@ def copy(
                 f"{source.name} holds several databases, and only the default database was copied. For another "
                 "database, use `raftstorage restore --storage NAME`"
             )
-    _save_receipt(target if cluster is source else source, position, cluster.position(), outcome)
+    _save_receipt(target if cluster is source else source, position, copied_at, outcome)
     return outcome
 
 

@@ -16,7 +16,7 @@ from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blo
 from raftstorage.ops.ancestry import find_in_cluster
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
-from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
+from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 from raftstorage.proto.util.text import format_count
@@ -129,11 +129,17 @@ class ResumeCheck:
             return False  # an interrupted run with --current leaves an incomplete state
         if _is_packed(next(source.transactions(next_tid(tid)), None)):
             return False
-        packed = Z64 if self._current_only else min(target.own_pack_tid(), tid)
+        packed = min(target.own_pack_tid(), tid)
         if packed == Z64:
             return True
-        # If only the target was packed, the source can bring back objects that the target has collected.
-        return all(map(_is_packed, source.transactions(_find_overlap_start(source, packed), packed)))
+        # The source can bring back objects that the target has collected, even if both were packed. Only a
+        # cluster can show that its single pack has kept all objects, as when an import has recorded a gap.
+        is_counted = self._position.pack_steps > 0  # older releases do not count their packs
+        if not (isinstance(target, ClusterEndpoint) and is_counted) or target.may_have_collected(NO_POSITION):
+            return False
+        return self._current_only or all(
+            map(_is_packed, source.transactions(_find_overlap_start(source, packed), packed))
+        )
 
     def _find_in_source(self, tid: bytes) -> Presence:
         return find_in_cluster(self._source.storage.cluster, tid)

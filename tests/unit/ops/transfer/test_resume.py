@@ -15,7 +15,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import admin
 from raftstorage.ops.errors import CommandError
-from raftstorage.ops.transfer import resume
+from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import Target
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
@@ -159,6 +159,7 @@ def test_repeated_copies_match_a_model_through_packs_and_undos(tmp_path, db_addr
     rng, file = random.Random(seed + number), tmp_path / "Data.fs"
     source, target, run = rng.choice([(db_address, file, run_export), (file, db_address, run_import)])
     current_only, is_target_packed = rng.random() < 0.5, False
+    other = rng.choice([file, f"file://{file}"])  # a URI has no receipt
     model, before = {}, None  # `before` is the model before the last transaction, if that can be undone
     for _ in range(6):
         with opened(source) as db:
@@ -178,7 +179,7 @@ def test_repeated_copies_match_a_model_through_packs_and_undos(tmp_path, db_addr
                 db.pack()
                 before = None
         try:
-            run(file, db_address, current_only=current_only, same_database=True)
+            run(other, db_address, current_only=current_only, same_database=True)
         except CommandError as error:
             if is_target_packed and "refers to it. Nothing was written" in str(error):
                 return
@@ -232,3 +233,49 @@ def test_an_import_notices_that_objects_of_an_earlier_run_are_collected(tmp_path
     monkeypatch.setattr(Target, "store_transactions", pack_and_store)
     with pytest.raises(CommandError, match="the copy differs"):
         run_import(file, db_address)
+
+
+@pytest.mark.parametrize("how", ["during verification", "current revisions", "both sides packed"])
+def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, db_address, monkeypatch, how):
+    monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 1)
+    with opened(file := tmp_path / "Data.fs") as db:
+        count(db, "xab")
+        with db.transaction() as connection:
+            del connection.root()["a"]
+        deletion = db.undoInfo()[0]
+    source = file if how == "during verification" else f"file://{file}"  # a URI has no receipt
+    run = partial(run_import, source, db_address, current_only=how == "current revisions")
+    verify = copy._verify
+
+    def verify_and_pack(source, target, *arguments):
+        verify(source, target, *arguments)
+        admin.pack(target.storage.cluster, target.last_tid(), True)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(copy, "_verify", verify_and_pack)
+        run()
+    with opened(file) as db:
+        with transaction.TransactionManager() as undoing:
+            db.undo(deletion["id"], undoing)
+        if how == "both sides packed":
+            db.pack((deletion["time"] + db.undoInfo()[0]["time"]) / 2)
+    with pytest.raises(CommandError, match="not an earlier state"):
+        run()
+
+
+def test_an_export_is_not_incremental_because_both_sides_were_packed(tmp_path, db_address):
+    with opened(db_address) as db:
+        count(db, "bca")
+        with db.transaction() as connection:
+            del connection.root()["a"]
+        count(db, "bc")
+        deletion, last = db.undoInfo()[2]["id"], db.lastTransaction()
+    run_export(uri := f"file://{tmp_path}/Data.fs", db_address)
+    with opened(tmp_path / "Data.fs") as db:
+        db.pack()
+    with opened(db_address) as db:
+        with transaction.TransactionManager() as undoing:
+            db.undo(deletion, undoing)
+        admin.pack(db.storage.cluster, last, True)
+    with pytest.raises(CommandError, match="refers to it"):
+        run_export(uri, db_address)
