@@ -20,7 +20,7 @@ from raftstorage.node.replica.state import ReplicatedLog
 from raftstorage.node.transactions.errors import busy, failure_event, leadership_lost, not_leader
 from raftstorage.proto import KEEP_GARBAGE_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import timestamp_tid
+from raftstorage.proto.tids import previous_tid, timestamp_tid
 
 #: Packs stop waiting for a subscriber that has made no progress for this long (one week).
 SUBSCRIBER_TIMEOUT_SECONDS = 7 * 86_400
@@ -131,6 +131,9 @@ class Packer:
         in_flight = next(iter(self._pending.values()), None)
         if request.unless_marked and self._engine.packs.keeps_garbage:
             request.collect = False
+        is_copy_unfinished = not request.is_gap and self._is_copy_unfinished()
+        if is_copy_unfinished and request.tid == self._engine.last_tid:
+            request.tid = previous_tid(request.tid)  # the state at a pack's tid counts as complete
         gaps = self._engine.state.gaps
         if reason := self._engine.sites.write_rejection(pb.Transaction()):
             reply(failure_event(pb.READ_ONLY, reason))
@@ -146,7 +149,7 @@ class Packer:
                 self._propose(command, request, reply)
             else:
                 reply(self._no_op_response(request))
-        elif request.collect and self._is_copy_unfinished():
+        elif request.collect and is_copy_unfinished:
             message = (
                 "cannot collect garbage: an import or restore has not finished, and its remaining transactions "
                 "may refer to any object. Finish it first. If it is complete, commit any transaction"

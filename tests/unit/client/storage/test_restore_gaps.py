@@ -144,3 +144,16 @@ def test_no_garbage_is_collected_in_an_unfinished_gap(tmp_path, statuses, copy_a
         copy_all(source(statuses, first=3), storage)
         storage.pack()
         assert storage.lastPack() == p64(3)
+
+
+@pytest.mark.parametrize("statuses", ["ppp", " pp"])
+def test_a_pack_does_not_end_an_unfinished_gap(tmp_path, statuses):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
+        with pytest.raises(OSError, match="interrupted"):
+            storage.copyTransactionsFrom(source(statuses, failing_at=2))
+        storage.pack(gc=False)
+        with pytest.raises(StorageError, match="import or restore has not finished"):
+            storage.pack()
+        storage.copyTransactionsFrom(source(statuses, first=3))
+        with pytest.raises(ReadConflictError):
+            storage.loadAt(Z64, p64(2))
