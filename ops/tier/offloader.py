@@ -403,10 +403,12 @@ class Offloader:
         A sweep comes before the pass, because uploads to a full store fail until the sweep has freed space.
         """
         self._check_if_due()
+        lost = ""
         try:
             result.sweep = self._new_sweep(epoch, result).run()
             if lost := self._find_lost_objects(epoch, result.sweep):
                 result.problems.append(lost)
+                self._sweep_at = time.monotonic() + self._settings.sweep_seconds
         except StoreError as error:  # for example, the listing fails. Offloading can continue.
             self._sweep_at = time.monotonic() + min(SWEEP_RETRY_SECONDS, self._settings.sweep_seconds)
             result.sweep = None
@@ -417,7 +419,8 @@ class Offloader:
                 "permission to delete, and the store's locks"
             )
         self._problem = self._sweep_problem = next(iter(result.problems), "")
-        self._cluster.report(epoch, swept=result.sweep is not None, problem=self._problem)
+        # A new epoch clears the problem. The sweep stays due, so that a restarted offloader finds the loss again.
+        self._cluster.report(epoch, swept=result.sweep is not None and not lost, problem=self._problem)
 
     def _find_lost_objects(self, epoch: Epoch, sweep: SweepResult) -> str:
         """Describe the blobs whose objects are gone, or return "" if the sweep has listed enough objects.

@@ -23,6 +23,7 @@ from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.sites.promote import new_takeover_id, switch_over
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import NodeCannotRead, TierError
+from raftstorage.ops.tier.offloader import Offloader, Settings
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.directory import DirectoryStore
@@ -201,6 +202,26 @@ def test_an_undeletable_object_does_not_stop_a_sweep(
     os.utime(first.parent, (0, 0))
     site.offload()
     assert not first.parent.exists(), "the empty directory of an epoch is removed"
+
+
+def test_lost_objects_stay_reported_when_the_offloader_restarts(site: Site, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Offloader, "_sweep", lambda *_: None)  # a mock that leaves the first sweep due
+        site.offload()
+    lost = site.objects()[0]
+    lost.rename(saved := site.directory / "saved")
+    with open_cluster(site.addresses, "blobs offload", SECONDS, read_only=False) as cluster:
+
+        def restart() -> tuple[bool, str]:
+            offloader = Offloader(cluster, None, DirectoryStore(site.store), Settings(after_seconds=0))
+            first, second = offloader._run_due_work(), offloader._run_due_work()
+            assert second.sweep is None
+            return first.sweep is not None, TierCluster(cluster).query().state.problem
+
+        for _ in range(2):
+            assert "1 offloaded blob cannot be read" in restart()[1]
+        saved.rename(lost)
+        assert [restart(), restart()] == [(True, ""), (False, "")]
 
 
 def test_a_full_store_is_swept(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
