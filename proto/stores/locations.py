@@ -11,7 +11,8 @@ from .bucket import BucketStore
 from .directory import DirectoryStore
 from .interface import Store, StoreError
 
-_URL = re.compile(r"[a-z][a-z0-9+.-]+:/|(s3|gs|az):")
+#: Also matches mistakes such as S3://bucket and user@host:/path, which must not become local directories.
+_URL = re.compile(r"[^/]{2,}:/|(s3|gs|az):")
 #: Finds a password, or a query such as a shared access signature, in a URL.
 _CREDENTIALS = re.compile(r"://[^/]*:.*@|\?.*=")
 
