@@ -7,6 +7,7 @@ import os
 import re
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -19,7 +20,17 @@ from urllib.parse import quote
 
 from raftstorage.proto.util.extras import missing_extra_message
 
-from .interface import BLOB_STORE, Exists, File, Missing, Refused, StoreError, Unavailable, Writer
+from .interface import (
+    ABANDONED_FILE_SECONDS,
+    BLOB_STORE,
+    Exists,
+    File,
+    Missing,
+    Refused,
+    StoreError,
+    Unavailable,
+    Writer,
+)
 from .settings import find_bucket_region, read_overrides, to_obstore_config
 
 log = logging.getLogger(__name__)
@@ -39,6 +50,8 @@ MAX_LIST_ATTEMPTS = 10
 #: because readers need only the first manifest, and a bucket that refuses deletions accumulates millions of
 #: manifests.
 MAX_BUFFERED_FILES, MAX_BUFFERED_TOP_LEVEL_FILES = 50_000, 50
+#: The start and the end of the name of a file in TMPDIR that waits for its upload.
+_TEMPORARY_PREFIX, _TEMPORARY_SUFFIX = "raftstorage-upload-", ".partial"
 #: Advice for missing credentials, by URL scheme.
 _CREDENTIAL_HINTS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run `aws configure export-credentials --format env`",
@@ -115,6 +128,7 @@ class BucketStore:
         self._obstore = obstore
         self._is_single_writer = scheme == "s3" and variables.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
         self._has_conditional_put = False  # set once the first `create` has confirmed support
+        self._has_removed_partial_files = False
         self._config: dict[str, Any] = to_obstore_config(overrides)
         # S3 requires a checksum for every upload to a bucket with a default Object Lock retention.
         if scheme == "s3" and variables.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
@@ -253,7 +267,9 @@ class BucketStore:
         )
 
     def create_temporary_file(self) -> Path:
-        descriptor, path = tempfile.mkstemp(prefix=f"raftstorage-{self.purpose.noun.replace(' ', '-')}-")
+        if not self._has_removed_partial_files:  # with a full TMPDIR, a run would fail before its cleanup
+            self.remove_partial_files()
+        descriptor, path = tempfile.mkstemp(prefix=_TEMPORARY_PREFIX, suffix=_TEMPORARY_SUFFIX)
         os.close(descriptor)
         return Path(path)
 
@@ -275,7 +291,7 @@ class BucketStore:
             found = self.stat(name)
             if found is None or found.size != size:
                 raise
-        path.unlink()
+        path.unlink(missing_ok=True)
 
     def flush(self) -> None:
         """Do nothing: a completed upload is already durable."""
@@ -394,7 +410,13 @@ class BucketStore:
             _call(self._obstore.delete, self._store, name)
 
     def remove_partial_files(self) -> None:
-        """Do nothing: only the bucket's lifecycle rules remove incomplete uploads."""
+        """Delete abandoned files in TMPDIR. Only the bucket's lifecycle rules remove incomplete uploads."""
+        self._has_removed_partial_files = True
+        with suppress(OSError):  # there may be no usable TMPDIR
+            for path in Path(tempfile.gettempdir()).glob(f"{_TEMPORARY_PREFIX}*{_TEMPORARY_SUFFIX}"):
+                with suppress(OSError):  # the file is gone, or belongs to another user
+                    if path.lstat().st_mtime < time.time() - ABANDONED_FILE_SECONDS:
+                        path.unlink()
 
     def _require_same_process(self) -> None:
         """Raise in a forked child, where a request would wait forever for the parent's threads."""

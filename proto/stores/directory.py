@@ -14,12 +14,10 @@ from pathlib import Path
 
 from raftstorage.proto.util.files import start_writeback, sync, sync_directory
 
-from .interface import BLOB_STORE, File, Missing, Writer
+from .interface import ABANDONED_FILE_SECONDS, BLOB_STORE, File, Missing, Writer
 
 #: Up to this many new files are synced individually. For more files, one `os.sync` call is used.
 MAX_INDIVIDUAL_SYNCS = 64
-#: Partial files of killed runs are deleted at this age. A younger file may belong to a slow run.
-ABANDONED_FILE_SECONDS = 86400.0
 _PARTIAL_FILE = re.compile(
     r"\.(new|(BACKUP|CUT)-\d{12}\.json|[0-9a-f]{16}-[0-9a-f]{8}\.zst|[0-9a-f]{16}-[0-9a-f]{16}|\d{12})"
     r"\.[0-9a-f]{8}"

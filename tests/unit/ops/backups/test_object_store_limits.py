@@ -57,6 +57,20 @@ def take(store, data, name):
     assert not path.exists()
 
 
+def test_temporary_files_of_killed_runs_are_deleted(bucket, tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    store = open_store(bucket)
+    abandoned, recent = store.create_temporary_file(), store.create_temporary_file()
+    (foreign := tmp_path / "raftstorage-backup-20240101").touch()
+    for path in (abandoned, foreign):
+        os.utime(path, (0, 0))
+    take(open_store(bucket), b"data", "blobs/1")
+    assert set(tmp_path.iterdir()) == {recent, foreign}
+    os.utime(recent, (0, 0))
+    store.remove_partial_files()
+    assert list(tmp_path.iterdir()) == [foreign]
+
+
 @pytest.mark.parametrize("limit", [3, 100])
 def test_listing_skips_directory_markers_and_neighbours(s3, bucket, monkeypatch, limit):
     store = fill(f"{bucket}/site")
