@@ -16,10 +16,10 @@ from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
+from raftstorage.proto.backup_key import BackupKey
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE, Writer
 
 from . import age
-from .keys import BackupKey
 from .manifest import ENCRYPTED_FORMAT, encode_checksummed
 from .stores import Corrupt, Exists, File, KeyMismatch, Store
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftstorage.node.options import MIB, OptionError
+from raftstorage.proto.backup_key import load_key
 from raftstorage.proto.databases import check_name
 from raftstorage.proto.node_flags import NodeFlags
 from raftstorage.proto.retention import parse_retention
@@ -99,7 +99,7 @@ def _normalize_settings(flags: NodeFlags) -> Settings:
     options: dict[str, tuple[str, Callable[[str], str]]] = {
         "backup": (flags.backup, _normalize_location),
         "backup-keep": (flags.backup_keep, _normalize_retention),
-        "backup-key-file": (str(flags.backup_key_file or ""), _fingerprint_key),
+        "backup-key-file": (str(flags.backup_key_file or ""), _identify_key),
         "backup-try-every": (flags.backup_try_every or interval, _normalize_interval),
         "blob-store": (flags.offload_after and flags.blob_store, _normalize_location),
         "offload-after": (flags.offload_after, _normalize_days),
@@ -136,18 +136,9 @@ def _normalize_retention(text: str) -> str:
     return ",".join(f"{count}{unit}" for count, unit in zip(keep, "dwmy", strict=True) if count)
 
 
-def _fingerprint_key(path: str) -> str:
-    """Return a short hash of the key, by which nodes notice that their keys differ. Comments do not count."""
-    if "AGE-SECRET-KEY-1" in path:  # the error below would copy the key to the log
-        raise ValueError("a key was given instead of a key file: save the key in a file, and give its path")
-    try:
-        lines = Path(path).read_bytes().splitlines()
-    except OSError as error:
-        raise ValueError(f"cannot read {path}: {error.strerror}") from None
-    key = b"".join(line.partition(b"#")[0].strip() for line in lines)
-    if not key:
-        raise ValueError(f"{path} contains no key")
-    return "key " + hashlib.sha256(b"raftstorage upkeep " + key).hexdigest()[:8]
+def _identify_key(path: str) -> str:
+    """Return the public id of the key, by which nodes notice that their keys differ."""
+    return f"key {load_key(path).id}"
 
 
 def _normalize_days(text: str) -> str:

@@ -2,6 +2,7 @@
 
 import pytest
 import typer.main
+from raftstorage.client.backup.keys import create_key_file
 from raftstorage.node.main import main
 from raftstorage.node.options import OptionError
 from raftstorage.node.upkeep.schedule import JOBS
@@ -15,8 +16,9 @@ def test_everything_is_off_by_default():
 
 
 def test_spellings_of_one_value_do_not_count_as_a_difference(tmp_path):
-    for name, text in (("a", "SECRET"), ("b", "# a comment\r\nSECRET\r\n"), ("c", "OTHER")):
-        (tmp_path / name).write_text(text)
+    for name in "ac":
+        create_key_file(tmp_path / name)
+    (tmp_path / "b").write_text("# a comment\n" + (tmp_path / "a").read_text(), "utf-8-sig", newline="\r\n")
     first = upkeep(backup="s3://b/p", backup_keep="7d,4w", pack_days="7", backup_key_file=tmp_path / "a")
     flags = {"backup": "s3://b//p/", "backup_keep": "4W, 7d", "pack_days": "1w", "upkeep_time": "3:00"}
     assert first.settings == upkeep(**flags, backup_key_file=tmp_path / "b").settings
@@ -33,11 +35,12 @@ def test_spellings_of_one_value_do_not_count_as_a_difference(tmp_path):
         ({"backup_keep": "7d"}, "add --backup"),
         ({"offload_after": "1d"}, "add --blob-store"),
         ({"backup": "s3://b/p", "backup_keep": "7"}, "retention policy"),
-        ({"backup": "s3://b/p", "backup_key_file": "missing.key"}, "cannot read"),
+        ({"backup": "s3://b/p", "backup_key_file": "missing.key"}, "No such file"),
         ({"backup": "s3://b/p", "backup_key_file": "AGE-SECRET-KEY-1QQ"}, "instead of a key file"),
         ({"backup": "s3://b/p", "blob_store": "s3://b"}, "overlap"),
         ({"backup": "s3://key:secret@b/p"}, "password"),
         ({"backup": "ftp://b/p"}, "invalid location"),
+        ({"backup": "backup:s3://b/p"}, "invalid location"),
         ({"verify_every": "12h"}, "whole number of days"),
         ({"upkeep_time": "24:00"}, "time of day"),
         ({"upkeep_memory_bytes": 512}, "too small"),
@@ -49,12 +52,20 @@ def test_invalid_options_are_refused(flags, message):
 
 
 def test_a_file_sets_the_options_with_relative_paths(tmp_path):
-    (tmp_path / "key").write_text("SECRET")
+    create_key_file(tmp_path / "key")
     (tmp_path / "node.toml").write_text(
         'dir = "data"\nlisten = "127.0.0.1:1"\nbackup = "copy"\nbackup-key-file = "key"\npack-days = 7\n'
         'pack-collect = ["shop", "blog"]\nverify-every = 0\nupkeep-memory-bytes = "1G"'
     )
     assert main(["--config", str(tmp_path / "node.toml"), "--check"]) == 0
+
+
+def test_check_refuses_a_malformed_key(tmp_path, capsys):
+    create_key_file(key := tmp_path / "key")
+    key.write_text(key.read_text()[:-2])
+    flags = [f"--dir={tmp_path}/data", "--listen=127.0.0.1:1", "--backup=copy", f"--backup-key-file={key}"]
+    assert main([*flags, "--check"]) == 2
+    assert "mistyped or incomplete" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("job", [*JOBS, "follow"])

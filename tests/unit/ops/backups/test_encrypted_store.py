@@ -8,7 +8,7 @@ import zlib
 from pathlib import Path
 
 import pytest
-from raftstorage.client.backup import age, bech32
+from raftstorage.client.backup import age
 from raftstorage.client.backup.age import CHUNK_BYTES, ENCRYPTED_CHUNK_BYTES
 from raftstorage.client.backup.encryption import HEADER_BYTES
 from raftstorage.client.backup.keys import InvalidKeyFile, create_key_file, get_key, read_key_file
@@ -16,6 +16,7 @@ from raftstorage.client.backup.locations import open_store, open_subdirectory
 from raftstorage.client.backup.manifest import encode_checksummed
 from raftstorage.client.backup.stores import Corrupt, DirectoryStore, Exists
 from raftstorage.proto.stores import bucket as bucket_module
+from raftstorage.proto.util import bech32
 
 SIZES = (0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES, 17 * CHUNK_BYTES + 5)
 
