@@ -7,6 +7,7 @@ from collections.abc import Collection as Sized
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.objects.index_state import IndexEntries, entries_of, set_entries
+from raftstorage.proto.tids import Z64
 
 from .attributes import require_stored_attributes
 from .index_set import IndexSet
@@ -57,6 +58,9 @@ def insert_unique_entries(index_set: IndexSet, member: Any, after: IndexEntries)
     """
     member_id = int.from_bytes(member._p_oid)
     index_set.jar.indexing.materialize_cursors(index_set.collection_id)
+    # An object that an in-place restore has dropped still has its entries, so its records do not show this change.
+    if member._p_serial != Z64 and index_set.collection_id in entries_of(member):
+        index_set.jar.indexing.forbid_replay()
     early = {name: after[name] for name, index in index_set.indexes.items() if index.is_unique}
     for name, key in early.items():
         index_set.trees[name][unique_key(key, member_id)] = member_id

@@ -11,11 +11,13 @@ from raftstorage.client.objects.error_context import format_object
 from raftstorage.client.objects.index_state import TEXT_INDEX, entries_of, state_of
 from raftstorage.proto.util.text import format_count
 
+from ..zodb import POSException
 from .attributes import describe_unstored
 from .automatic_keys import number_member
 from .errors import NotUnique
 from .index_set import IndexSet
 from .index_trees import Entries, Uniques, as_keys, leaf_of, unique_key
+from .rebuild_progress import RebuildProgress, start_tracking, stop_tracking
 from .sort_keys import display_value
 from .tokenizer import word_weights
 
@@ -26,6 +28,11 @@ if TYPE_CHECKING:
 BATCH_SIZE = 1000
 #: Maximum number of problems that `check` reports.
 MAX_PROBLEMS = 1000
+#: Maximum number of times that a rebuild starts, if its batches keep being taken back.
+MAX_REBUILD_ATTEMPTS = 3
+
+#: Calls a function in a transaction, as `Database.run` does.
+RunTransaction = Callable[[Callable[["Connection"], Any]], Any]
 
 
 def check(index_set: IndexSet) -> list[str]:
@@ -124,9 +131,19 @@ def _has_foreign_ids(index_set: IndexSet) -> bool:
     return any(member_id.to_bytes(8) != member._p_oid for member_id, member in index_set.members.items())
 
 
-def rebuild(run: Callable[[Callable[[Connection], Any]], Any], oid: bytes) -> None:
-    """Implement `Collection.rebuild`. `run` calls a function in a transaction, as `Database.run` does."""
-    trees = run(partial(_begin, oid))
+def rebuild(run: RunTransaction, oid: bytes) -> None:
+    """Implement `Collection.rebuild`."""
+    if not any(_try_rebuild(run, oid) for _ in range(MAX_REBUILD_ATTEMPTS)):
+        raise POSException.ConflictError(
+            "cannot finish the rebuild: the collection was repeatedly restored, reverted or redeclared. Wait "
+            "until that has ended, and rebuild again",
+            oid=oid,
+        )
+
+
+def _try_rebuild(run: RunTransaction, oid: bytes) -> bool:
+    """Rebuild the indexes. Returns False if the rebuild must start again, because batches were taken back."""
+    trees, progress = run(partial(_begin, oid)), RebuildProgress()
     for name in trees:
         begin: Any = ()
         while begin is not None:
@@ -137,16 +154,21 @@ def rebuild(run: Callable[[Callable[[Connection], Any]], Any], oid: bytes) -> No
         last: int | None = -1
         is_complete = True
         while last is not None:
-            last, has_skipped = run(partial(_repair_batch, oid, last, duplicates, assigns_keys, _batch_sizes()))
+            progress.batch_number += 1
+            last, has_skipped = run(
+                partial(_repair_batch, oid, last, duplicates, assigns_keys, progress, _batch_sizes())
+            )
             is_complete = is_complete and not has_skipped
         if is_complete:
             break
-    run(partial(_finish, oid, trees, not duplicates))
+    if not run(partial(_finish, oid, trees, not duplicates, progress)):
+        return False
     if duplicates:
         raise NotUnique(
             f"{next(iter(duplicates.values()))}; {format_count(len(duplicates), 'member')} with duplicate values "
             "could not be indexed: change the values, and rebuild again"
         )
+    return True
 
 
 def _batch_sizes() -> Iterator[int]:
@@ -161,6 +183,7 @@ def _begin(oid: bytes, connection: Connection) -> dict[str, bytes]:
         collection.reindex()
         connection.flush()
     collection.upgrade_text_index()
+    start_tracking(collection)
     return {name: tree._p_oid for name, tree in collection.index_set().trees.items()}
 
 
@@ -169,6 +192,7 @@ def _repair_batch(
     last: int,
     duplicates: dict[int, str],
     assigns_keys: bool,
+    progress: RebuildProgress,
     sizes: Iterator[int],
     connection: Connection,
 ) -> tuple[int | None, bool]:
@@ -176,8 +200,9 @@ def _repair_batch(
 
     Returns its last id, or None at the end, and whether members were skipped because they need an automatic key.
     """
-    collection = connection.get(oid)
-    members = _next_members(collection.index_set(), last, next(sizes))
+    collection, size = connection.get(oid), next(sizes)
+    members = _next_members(collection.index_set(), last, size)
+    progress.record_batch(collection)
     automatic, has_skipped = collection.automatic_key_attribute, False
     for member_id, member in members:
         member._p_activate()
@@ -196,7 +221,7 @@ def _repair_batch(
             duplicates[member_id] = str(error)
     connection.flush()
     connection.cache.minimize()
-    return members[-1][0] if members else None, has_skipped
+    return members[-1][0] if len(members) == size else None, has_skipped
 
 
 def _remove_stale_batch(oid: bytes, name: str, begin: Any, sizes: Iterator[int], connection: Connection) -> Any:
@@ -222,6 +247,21 @@ def _remove_stale_batch(oid: bytes, name: str, begin: Any, sizes: Iterator[int],
     return batch[size] if len(batch) > size else None
 
 
-def _finish(oid: bytes, trees: dict[str, bytes], is_unique: bool, connection: Connection) -> None:
-    """Mark the rebuilt indexes as ready, and correct the size. `is_unique` is False if duplicates were found."""
-    connection.get(oid).finish_rebuild(trees, is_unique=is_unique)
+def _finish(
+    oid: bytes, trees: dict[str, bytes], is_unique: bool, progress: RebuildProgress, connection: Connection
+) -> bool:
+    """Mark the rebuilt indexes as ready, and correct the size. `is_unique` is False if duplicates were found.
+
+    Returns False, and changes nothing, if an index that would become ready may lack a batch.
+    """
+    collection = connection.get(oid)
+    index_set = collection.index_set()
+    has_filled_index = any(
+        not index.is_ready and trees.get(name) == index_set.trees[name]._p_oid
+        for name, index in index_set.indexes.items()
+    )
+    if is_unique and has_filled_index and not progress.has_all_batches(collection):
+        return False
+    collection.finish_rebuild(trees, is_unique=is_unique)
+    stop_tracking(collection)
+    return True

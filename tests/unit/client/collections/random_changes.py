@@ -276,9 +276,8 @@ class Library:
         def run(function: Callable[[Any], Any]) -> Any:
             def interleave(connection: Any) -> Any:
                 if self._random.random() < 0.25:
-                    self._take(
-                        self._random.choice([self._begin, self._commit, self._commit, self._undo, self._declare])
-                    )
+                    steps = [self._begin, self._commit, self._commit, self._undo, self._declare, self._revert]
+                    self._take(self._random.choice(steps))
                 return function(connection)
 
             return self.db.run(interleave, tries=20)

@@ -196,17 +196,17 @@ def test_members_added_concurrently_with_a_declaration(db: Database) -> None:
 def test_rebuild_does_not_mark_a_concurrently_declared_index_ready(
     db: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begin = repair._begin
+    remove_stale_batch = repair._remove_stale_batch
 
     def declare_others(*arguments: Any) -> Any:
-        trees = begin(*arguments)
+        following = remove_stale_batch(*arguments)
         with db.transaction() as connection:
             connection.root["books"].declare(key="isbn", indexes=["title", "price", "author"])
-        return trees
+        return following
 
     with db.transaction() as connection:
         connection.root["books"].declare(key="isbn", indexes=["title", "price"])
-    monkeypatch.setattr(repair, "_begin", declare_others)
+    monkeypatch.setattr(repair, "_remove_stale_batch", declare_others)
     with db.transaction() as connection:
         connection.root["books"].rebuild()
     with db.transaction() as connection:
