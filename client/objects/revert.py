@@ -41,6 +41,12 @@ def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolic
         raise ValueError(
             "revert requires an earlier version of the object: get it from `db.at(...)` or from a backup"
         )
+    name = source.db().database_name
+    if source.db() is not connection.db() and connection.db().databases.get(name) is source.db():
+        raise RevertRefused(
+            f"cannot revert {describe_object(source, then._p_oid)} here: it belongs to the database {name!r}. Use "
+            f"connection.get_connection({name!r}).revert"
+        )
     # Uncommitted changes are reverted, too.
     blobs = connection.changes().flush().blob_oids() if connection.has_changes else []
     plan = plan_revert(connection, source, then._p_oid, shared, uncommitted_blobs=blobs)

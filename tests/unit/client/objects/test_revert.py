@@ -84,3 +84,21 @@ def test_uncommitted_change_to_a_blob_is_reverted() -> None:
             connection.revert(then.root["report"])
         with db.transaction() as connection, connection.root["report"]["file"].open() as file:
             assert file.read() == b"good"
+
+
+def test_object_behind_a_cross_database_reference_is_reverted_only_in_its_own_database() -> None:
+    databases = {}
+    with (
+        open_database("memory:", databases=databases, database_name="main") as db,
+        open_database("memory:", databases=databases, database_name="archive"),
+    ):
+        with db.transaction() as connection:
+            connection.get_connection("archive").add(report := PersistentMapping(text="good"))
+        with db.transaction() as connection:
+            connection.root.report = connection.get_connection("archive").get(report._p_oid)
+        with db.transaction() as connection, db.at(db.storage.lastTransaction()) as past:
+            connection.root.report["text"] = "spoilt"
+            with pytest.raises(ValueError, match=r"get_connection\('archive'\)"):
+                connection.revert(past.root.report)
+            connection.get_connection("archive").revert(past.root.report)
+            assert connection.root.report["text"] == "good"
