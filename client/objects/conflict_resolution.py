@@ -116,7 +116,7 @@ def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> 
                 (name in changed_theirs and name in changed_ours)
                 or not _is_same(values[0], kept)
                 or reindexed & {*indexes, TEXT_INDEX}
-                or _may_be_indexed_container(kept, other[collection].get(name))
+                or _may_be_indexed_container(kept, other[collection].get(name), TEXT_INDEX in old_entries)
             ):
                 return None
         merged_entries[collection] = merge_entries(
@@ -125,12 +125,14 @@ def _merge_index_state(state: State, old: State, theirs: State, ours: State) -> 
     return {**state, INDEXED: encode_entries(owner_oid(ours[INDEXED]), merged_entries)}
 
 
-def _may_be_indexed_container(value: Any, entry: Any) -> bool:
+def _may_be_indexed_container(value: Any, entry: Any, has_text_index: bool) -> bool:
     """Return whether `value` may be a persistent list or mapping whose items are indexed in `entry`.
 
     A change to such a container stores the member again without changing its attributes, so comparing attributes
     does not detect the change.
     """
+    if has_text_index and isinstance(value, list | tuple):  # text can be nested at any depth
+        return any(_may_be_indexed_container(item, entry, has_text_index) for item in value)
     return hasattr(value, "oid") and not (entry and type(entry[0]) is int)
 
 

@@ -263,3 +263,19 @@ def test_a_stored_object_is_added_once_to_a_collection_that_was_just_attached(co
     chosen.remove(member)
     commit(connection)
     assert list(chosen) == []
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_assigning_a_nested_list_conflicts_with_a_change_of_it(connection, other, order):
+    pages = connection.root.pages = Collection(Thing, text=["lines"])
+    footer = connection.root.footer = PersistentList(["old"])
+    page = pages.add(Thing(lines=[footer]))
+    page.lines = []
+    commit(connection)
+    other.sync()
+    other.root.footer.append("new")
+    page.lines = [footer]
+    winner, loser = (connection, other)[::order]
+    commit(winner)
+    with pytest.raises(ConflictError):
+        commit(loser)
