@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..zodb import POSException
 from .btrees import is_tree
-from .record_graph import load_record
+from .record_graph import decode_record, load_record
 from .record_kinds import is_tree_record
 
 if TYPE_CHECKING:
@@ -28,13 +28,17 @@ def require_ordered_trees(database: DatabaseContext, storage: Any, metadata: Any
 
     The storage transaction `metadata` will conflict with concurrent changes of the nodes that were examined.
     """
-    trees = [oid for oid in oids if is_tree_record(storage.get_pending_record(oid, metadata), database.classes)]
+
+    def load_pending(oid: bytes) -> bytes | None:
+        return decode_record(storage, storage.get_pending_record(oid, metadata))
+
+    trees = [oid for oid in oids if is_tree_record(load_pending(oid), database.classes)]
     if not trees:
         return
     with database.at(storage.lastTransaction()) as view:
 
         def load_undone(oid: bytes) -> tuple[bytes, bytes]:
-            if oid in oids and (record := storage.get_pending_record(oid, metadata)):
+            if oid in oids and (record := load_pending(oid)):
                 return record, view.snapshot.before
             record, serial = view.snapshot.load(oid)
             storage.checkCurrentSerialInTransaction(oid, serial, metadata)

@@ -74,7 +74,7 @@ def plan_indexes(
             for collection, delta in _compute_deltas(latest, stored, is_undo=bool(undone)):
                 deltas.setdefault(collection, []).append(delta)
         if not deltas and not deleted:
-            return CommitPlan({}, {}), set()
+            return CommitPlan({}, dict(latest.read_set.serials)), set()
         if undone:
             _stage_undone_records(latest, undone)
         for number, changes in deltas.items():
@@ -100,7 +100,11 @@ def _find_other_owners(
     containers = (each.oid for each in undone if may_have_attribute(each.record, PART_OF))
     owners = {number.to_bytes(8) for oid in containers for number in load_backlinks(latest, oid).get(PART_OF, ())}
     for oid in sorted(owners - {each.oid for each in members}):
-        record = load_record(latest, oid)
+        try:
+            record, serial = latest.load(oid)
+        except POSException.POSKeyError:
+            continue
+        latest.read_set.add_exclusive_revision(oid, serial)  # conflict with a concurrent `add` of the owner
         yield StoredMember(oid, record, record)
 
 

@@ -49,6 +49,11 @@ def load_record(connection: ObjectReader | Snapshot, oid: bytes) -> bytes | None
         return None
 
 
+def decode_record(storage: Any, record: bytes | None) -> bytes | None:
+    """Decode a record that was read from below any storage wrapper, such as `zc.zlibstorage`."""
+    return record and storage._crs_untransform_record_data(record)
+
+
 def iter_prefetched(oids: Iterable[bytes], *connections: ObjectReader) -> Iterator[bytes]:
     """Yield `oids`, prefetching their records in batches."""
     pending = list(oids)

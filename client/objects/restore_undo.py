@@ -7,7 +7,7 @@ cannot index members under another declaration, or check a foreign key.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.transaction_reader import TransactionReader
@@ -16,19 +16,18 @@ from raftstorage.proto.tids import next_tid
 
 from ..zodb import POSException
 from .index_state import INDEXED, WANTED_BY
+from .record_graph import decode_record
 from .record_kinds import is_collection_record, is_index_record
 
 if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
-
     from .classes import ClassResolver
 
 
 class RestoreUndoCheck:
     """Compares the transactions `tids`, which are being undone, with all others since the first of them."""
 
-    def __init__(self, cluster: Cluster, classes: ClassResolver, tids: Collection[bytes]) -> None:
-        self._cluster = cluster
+    def __init__(self, storage: Any, classes: ClassResolver, tids: Collection[bytes]) -> None:
+        self._storage = storage
         self._classes = classes
         self._tids = set(tids)
         self._unread_tid = min(tids)
@@ -38,11 +37,12 @@ class RestoreUndoCheck:
     def run(self) -> None:
         """Raise UndoError if the undo is unsafe. A repeated call reads only the transactions that are new."""
         with zodb_errors():
-            last = self._cluster.read_point()
-        reader = TransactionReader(self._cluster, last, on_pack="raise")
+            last = self._storage.cluster.read_point()
+        reader = TransactionReader(self._storage.cluster, last, on_pack="raise")
         for transaction in reader.transactions(self._unread_tid, last):
             for record in transaction:
-                self._add_record(record.data or b"", is_undone=transaction.tid in self._tids)
+                data = decode_record(self._storage, record.data) or b""
+                self._add_record(data, is_undone=transaction.tid in self._tids)
             if self._has_undone_change and self._has_kept_change and not self._is_mergeable:
                 raise POSException.UndoError(
                     "collections were changed after the restore, and a declaration or a foreign key is involved, "

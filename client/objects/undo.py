@@ -20,6 +20,7 @@ from .error_context import MEMBERS_STEP, find_route, format_object, format_route
 from .history import undo_id
 from .index_replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, UndoneRecord, plan_indexes
 from .mvcc import current_serial
+from .record_graph import decode_record
 from .record_kinds import is_collection_record, is_index_record
 from .restore_undo import RestoreUndoCheck
 
@@ -70,13 +71,13 @@ def undo(
     tids, restore_check = list(tids), None
     if recomputes and snapshot.features.has_cluster and includes_restore(storage.cluster, tids):
         recomputes, data.extension[RESTORE_MARK] = False, True
-        restore_check = RestoreUndoCheck(storage.cluster, database.classes, tids)
+        restore_check = RestoreUndoCheck(storage, database.classes, tids)
     tid = None
     storage.tpc_begin(data)
     try:
         for tid in tids:
             done = (
-                storage.undo(undo_id(tid), data, is_index_record)
+                storage.undo(undo_id(tid), data, lambda record: is_index_record(decode_record(storage, record)))
                 if recomputes
                 else storage.undo(undo_id(tid), data)
             )
@@ -155,7 +156,7 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Co
     snapshot.prefetch(oids)
     members, undone, deleted = [], [], []
     for oid in oids:
-        record = storage.get_pending_record(oid, data)
+        record = decode_record(storage, storage.get_pending_record(oid, data))
         try:
             now = snapshot.load(oid)[0]
         except POSException.POSKeyError:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from persistent.list import PersistentList
-from raftstorage.client import ConflictError, Database
+from raftstorage.client import ClientStorage, ConflictError, Database
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, StillReferred, each
+from ZODB.tests.hexstorage import HexStorage
 
 from tests.unit.client.collections.library import Author, Book
 
@@ -131,3 +133,37 @@ def test_referenced_object_stays_protected_after_an_undo(db: Database) -> None:
         authors = connection.root["authors"]
         with pytest.raises(StillReferred):
             authors.remove(authors["Ada"])
+
+
+@pytest.mark.parametrize("db", ["embedded"], indirect=True)
+def test_undoing_a_change_of_a_list_conflicts_with_adding_its_owner(db, tmp_path, monkeypatch):
+    with db.transaction() as connection:
+        tagged = connection.root.tagged = Collection(Book, indexes=[each("tags")])
+        connection.root.book = tagged.add(Book(9, tags=PersistentList()))
+        tagged.remove(connection.root.book)
+    db.run(lambda connection: connection.root.book.tags.append("new"))
+    vote = db.storage.tpc_vote
+
+    def add_and_vote(metadata):
+        with open_database(f"embedded:{tmp_path}/db") as other:
+            other.run(lambda connection: connection.root.tagged.add(connection.root.book))
+        return vote(metadata)
+
+    monkeypatch.setattr(db.storage, "tpc_vote", add_and_vote)
+    with suppress(ConflictError):
+        undo_last(db)
+    assert db.run(lambda connection: (len(connection.root.tagged), connection.root.tagged.check())) == (1, [])
+
+
+def test_undo_through_a_wrapper_that_encodes_records(tmp_path):
+    with open_database(HexStorage(ClientStorage(f"embedded:{tmp_path}/db"))) as db:
+        with db.transaction() as connection:
+            connection.root.books = Collection(Book, key="isbn", indexes=["price"])
+            connection.root.books.update(Book(number, price=number) for number in range(3))
+        for change in (lambda books: books.remove(1), lambda books: setattr(books[2], "price", 9)):
+            with db.transaction() as connection:
+                change(connection.root.books)
+            undo_last(db)
+            with db.transaction() as connection:
+                books = connection.root.books
+                assert (books.find().distinct("price"), books.check()) == ([0, 1, 2], [])
