@@ -1,7 +1,7 @@
 """Proves that the database has all batches of a rebuild, before an index is marked as ready.
 
-An in-place restore, a revert or a rollback of the cluster can take back batches while the rebuild continues. Each
-batch therefore records its number in a BTree of the collection, which is taken back with it. That tree has the
+An in-place restore, a revert or a rollback of the cluster can discard batches while the rebuild continues. Each
+batch therefore records its number in a BTree of the collection, which is reverted with it. That tree has the
 class of an index, so an undo leaves it alone, as it does the batch's entries.
 """
 

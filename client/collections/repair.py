@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 BATCH_SIZE = 1000
 #: Maximum number of problems that `check` reports.
 MAX_PROBLEMS = 1000
-#: Maximum number of times that a rebuild starts, if its batches keep being taken back.
+#: Maximum number of times that a rebuild starts, if its batches keep being reverted.
 MAX_REBUILD_ATTEMPTS = 3
 
 #: Calls a function in a transaction, as `Database.run` does.
@@ -142,7 +142,7 @@ def rebuild(run: RunTransaction, oid: bytes) -> None:
 
 
 def _try_rebuild(run: RunTransaction, oid: bytes) -> bool:
-    """Rebuild the indexes. Returns False if the rebuild must start again, because batches were taken back."""
+    """Rebuild the indexes. Returns False if the rebuild must start again, because batches were reverted."""
     trees, progress = run(partial(_begin, oid)), RebuildProgress()
     for name in trees:
         begin: Any = ()

@@ -1,4 +1,4 @@
-"""Collections stay consistent when an in-place restore or a revert takes back earlier work."""
+"""Collections stay consistent when an in-place restore or a revert discards earlier work."""
 
 from itertools import count, repeat
 
@@ -61,7 +61,7 @@ def rebuild(db, on_transaction):
 
 @pytest.mark.parametrize("rewind", [restore, revert])
 @pytest.mark.parametrize(("target", "moment"), [(0, FINISH - 1), (FIRST_BATCH + 1, FINISH)])
-def test_a_rebuild_repeats_the_batches_that_were_taken_back(db, tmp_path, rewind, target, moment):
+def test_a_rebuild_repeats_the_batches_that_were_reverted(db, tmp_path, rewind, target, moment):
     tids = []
 
     def on_transaction(number):
@@ -73,7 +73,7 @@ def test_a_rebuild_repeats_the_batches_that_were_taken_back(db, tmp_path, rewind
     assert run(db, lambda things: (is_ready(things), things.check())) == (True, [])
 
 
-def test_a_rebuild_that_is_always_taken_back_gives_up(db, tmp_path):
+def test_a_rebuild_that_is_always_reverted_gives_up(db, tmp_path):
     tid = db.storage.lastTransaction()
     with pytest.raises(ConflictError, match="rebuild again"):
         rebuild(db, lambda number: number % 3 or revert(db, tid, tmp_path))
