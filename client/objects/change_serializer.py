@@ -22,6 +22,7 @@ from .btrees import find_inline_leaf
 from .error_context import foreign_object_error, format_object
 from .field_defaults import release_defaults
 from .index_update import IndexingConnection
+from .inline_values import HAS_INLINE_VALUES, detach_inline_values
 from .record_kinds import is_collection, is_index_node
 
 if TYPE_CHECKING:
@@ -112,6 +113,8 @@ class ChangeSerializer:
 
     def _write(self, obj: Any) -> None:
         connection, oid = self._connection, obj._p_oid
+        if HAS_INLINE_VALUES:
+            detach_inline_values(obj)
         record = connection.index_state.serialize(obj)
         if (leaf := find_inline_leaf(obj)) is not None:
             self._inline_parents[id(leaf)] = obj

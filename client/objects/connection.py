@@ -29,6 +29,7 @@ from .error_context import add_route_note, foreign_object_error, format_error, f
 from .field_defaults import DefaultJar, add_missing_defaults
 from .index_state_table import IndexStateTable
 from .index_update import IndexUpdater
+from .inline_values import HAS_INLINE_VALUES, detach_inline_values
 from .load_guard import NotLoaded
 from .mvcc import HistoricalSnapshot
 from .read_set import ReadSet
@@ -443,6 +444,8 @@ class Connection:
             else:
                 _, data, serial, read = fetched
                 state = read()
+            if HAS_INLINE_VALUES:
+                detach_inline_values(obj)
             obj.__setstate__(add_missing_defaults(obj, state))
             self.index_state.extract(obj)
             if isinstance(obj, blob.Blob):

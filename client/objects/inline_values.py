@@ -1,0 +1,19 @@
+"""Works around a fault of `persistent` on Python 3.14.
+
+That version keeps attribute values inside the object, and `__dict__` is only a view of them. When `persistent`
+turns an object into a ghost, it drops the view without detaching it. If anything still refers to the old view,
+such as a frame in a traceback, collecting the view later erases the attributes of the reloaded object, or crashes.
+"""
+
+from __future__ import annotations
+
+import sys
+
+HAS_INLINE_VALUES = sys.version_info >= (3, 14)
+
+
+def detach_inline_values(obj: object) -> None:
+    """Move the attribute values of `obj` into its `__dict__`. The object never uses inline values again."""
+    if (attributes := getattr(obj, "__dict__", None)) is not None:
+        attributes["_v_detaching"] = None
+        attributes.popitem()  # unlike `del`, this gives the dictionary its own storage
