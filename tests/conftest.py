@@ -90,8 +90,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _partition_ports() -> None:
     """Give each pytest-xdist worker its own port range, so that two workers cannot choose the same port."""
     if "PYTEST_XDIST_WORKER" in os.environ:
-        number = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw"))
-        share = len(local._PORTS) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        workers = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        # The replacement of a crashed worker gets a new number, and shares a range.
+        number = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw")) % workers
+        share = len(local._PORTS) // workers
         local._PORTS = local._PORTS[number * share : (number + 1) * share]
 
 

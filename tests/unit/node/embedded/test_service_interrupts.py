@@ -94,8 +94,10 @@ from raftstorage.client import ClientStorage
 
 class Hit(BaseException): ...
 
-def hit(frame, event, _):
+def hit(frame, event, called):
     global left
+    if event == "c_return" and called.__name__ == "__enter__":
+        return  # Python 3.14 reports this call, but no code can handle an exception before the block begins
     if event in ("call", "c_return") and "raftstorage" in frame.f_code.co_filename:
         left -= 1
         if not left:

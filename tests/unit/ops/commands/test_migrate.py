@@ -30,7 +30,7 @@ def in_cents(car):
 
 @steps.once(2)
 def look(connection):
-    connection.root["total"] = sum(car.price for car in connection.root["cars"]) // connection.root["by"]
+    connection.root["total"] = sum(car.price for car in connection.root["cars"]) / connection.root["by"]
 """
 FILL = "from cars import Car; root['cars'] = [Car() for _ in range({many})]; root['by'] = 0; transaction.commit()"
 
@@ -61,16 +61,14 @@ def test_dry_run_failure_retry_and_status(run: Run) -> None:
     assert tried.stdout == "step 1, in_cents: would be done, 30 objects\n"
     assert tried.stderr.startswith('Traceback (most recent call last):\n  File "')
     assert re.search(r'migrations.py", line 15, in look\n', tried.stderr)
-    assert tried.stderr.endswith(
-        "raftstorage: step 2, look: ZeroDivisionError: integer division or modulo by zero\n"
-    )
+    assert tried.stderr.endswith("raftstorage: step 2, look: ZeroDivisionError: division by zero\n")
     failed = run("migrate")
     assert failed.stdout == "step 1, in_cents: done, 30 objects\n"
     assert failed.stderr.endswith("by zero. Earlier work is committed: fix the step, and run the command again\n")
     run("shell", "-c", "root['by'] = 3; transaction.commit()")
     done = run("migrate")
     assert (done.returncode, done.stdout, done.stderr) == (0, "step 2, look: done\n", "")
-    assert run("shell", "-c", "print(root['total'])").stdout == "1000\n"
+    assert run("shell", "-c", "print(root['total'])").stdout == "1000.0\n"
     again = run("migrate")
     assert (again.returncode, again.stdout) == (0, "nothing to do: all steps have been applied\n")
     status = run("migrate", "--status", "--json")

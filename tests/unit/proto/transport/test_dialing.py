@@ -62,8 +62,11 @@ def test_silent_address_is_tried_with_new_sockets_until_it_times_out(
     silent: SocketAddress, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sockets: list[socket.socket] = []
+    original = dialing.socket_for
 
     def socket_for(address: SocketAddress) -> tuple[socket.socket, SocketAddress]:
+        if address != silent:  # a client in another thread of this process
+            return original(address)
         sockets.append(socket.socket())
         if len(sockets) == 3:
             monkeypatch.setattr(dialing, "CONNECT_TIMEOUT_SECONDS", 0.0)
