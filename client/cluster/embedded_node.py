@@ -21,6 +21,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.channels import SOCKET_NAME, UNIX_PREFIX
 from raftstorage.proto.util.extras import MissingExtra, missing_extra_message
+from raftstorage.proto.util.futures import wait_shielded
 from raftstorage.proto.util.paths import expand_path
 
 from .embedded_transport import Service
@@ -176,7 +177,7 @@ class EmbeddedDirectory:
             raise EmbeddedError(self._stop_reason)
         if self._locating is None or self._locating.done():
             self._locating = asyncio.get_running_loop().create_task(self._locate())
-        return await asyncio.shield(self._locating)  # finish opening even if cancelled, so the node can be closed
+        return await wait_shielded(self._locating)  # finish opening even if cancelled, so the node can be closed
 
     async def _locate(self) -> Service | str:
         try:

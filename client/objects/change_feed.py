@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Self
 from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.futures import wait_shielded
 from transaction.interfaces import TransientError
 
 from ..storage.errors import zodb_errors
@@ -377,7 +378,7 @@ class ChangeFeed:
                 self._reading = asyncio.ensure_future(asyncio.to_thread(self._read_page))
             try:
                 # Shield the read, because a reader that is cancelled may resume the iteration later.
-                found = await asyncio.shield(self._reading)
+                found = await wait_shielded(self._reading)
             finally:
                 if self._reading.done():
                     self._reading = None

@@ -33,6 +33,7 @@ from raftstorage.node.rpc.tls import SECURITY
 from raftstorage.node.versions import Versions
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
+from raftstorage.proto.util.futures import wait_shielded
 
 log = logging.getLogger(__name__)
 
@@ -306,7 +307,7 @@ class JoiningService(admin_pb2_grpc.AdminServicer):
         if not self.invited.done():
             self.invited.set_result((tuple(request.addresses), request.learner))
         try:
-            return pb.InviteReply(node_id=await asyncio.shield(self._joined))
+            return pb.InviteReply(node_id=await wait_shielded(self._joined))
         except JoinError as error:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
         raise AssertionError("abort returned")

@@ -21,6 +21,7 @@ from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
+from raftstorage.proto.util.futures import wait_shielded
 
 #: How often each node is polled, however many browsers show the console, and the timeout for each poll.
 POLL_INTERVAL_SECONDS = 1.0
@@ -82,7 +83,7 @@ class ClusterMonitor:
             self._document.done() and self._loop.time() - self._built_at > POLL_INTERVAL_SECONDS / 2
         ):
             self._document = self._loop.create_task(self._build_document())
-        return await asyncio.shield(self._document)
+        return await wait_shielded(self._document)
 
     async def stop(self) -> None:
         """Stop polling and wait for all tasks to exit."""

@@ -21,6 +21,7 @@ from typing import Protocol, TypeVar
 import google_crc32c
 from raftstorage.node.snapshots.rate_limit import RateLimiter
 from raftstorage.node.wal.files import Files, SystemFiles
+from raftstorage.proto.util.futures import wait_shielded
 
 T = TypeVar("T")
 
@@ -150,7 +151,7 @@ class ThreadWorker:
         """Run `work()` in the thread pool. If the caller is cancelled, wait for `work` to finish first."""
         future = asyncio.get_running_loop().run_in_executor(self._threads, work)
         try:
-            return await asyncio.shield(future)
+            return await wait_shielded(future)
         except asyncio.CancelledError:
             while not future.done():
                 try:

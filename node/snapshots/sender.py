@@ -34,6 +34,7 @@ from raftstorage.node.snapshots.types import (
     SnapshotObserver,
 )
 from raftstorage.proto import raft_pb2 as pb
+from raftstorage.proto.util.futures import wait_shielded
 
 log = logging.getLogger(__name__)
 
@@ -228,7 +229,7 @@ class SnapshotStore:
                 self._create_task = asyncio.create_task(self._create(), name="raftstorage-snapshot")
                 self._create_task.add_done_callback(self._on_create_done)
             try:
-                snapshot = await asyncio.shield(self._create_task)
+                snapshot = await wait_shielded(self._create_task)
             except SnapshotError:
                 raise
             except Exception as error:
