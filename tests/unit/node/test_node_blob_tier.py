@@ -8,17 +8,14 @@ import os
 import shutil
 import threading
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-import ZODB
-from raftstorage.client import BlobDamaged, ClientDisconnected, ClientStorage, StorageBusy
+from raftstorage.client import BlobDamaged, ClientDisconnected, StorageBusy
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.service import tier, tier_reader
-from raftstorage.ops.cli import app
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.sites.promote import new_takeover_id, switch_over
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
@@ -30,69 +27,14 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Refused, StoreError, Unavailable
 from raftstorage.proto.tier import owner_key
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
-from typer.testing import CliRunner
-from ZODB.blob import Blob
 from ZODB.POSException import StorageError
 
+from tests.support.blob_tier import Site, run
 from tests.support.certificates import Authority
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes, write
 
 LARGE, MEDIUM, SMALL = os.urandom(1_300_000), os.urandom(70_000), b"small"
-
-
-def run(*words: object, status: int = 0, answer: str | None = None) -> str:
-    result = CliRunner().invoke(app, [str(word) for word in words], input=answer)
-    assert result.exit_code == status, (result.output, result.exception)
-    return result.stdout if "--json" in words else " ".join(result.output.split())
-
-
-class Site:
-    """A cluster, or an embedded database, and its blob store. Each read uses a new client with no cached blobs."""
-
-    def __init__(self, addresses: str, directory: Path) -> None:
-        self.addresses = addresses
-        self.directory = directory
-        self.store = directory / "store"
-        self.options: dict[str, Any] = {}
-
-    def open(self, name: str = "", **options: Any) -> closing[ZODB.DB]:
-        options = {"blob_dir": self.directory / f"blobs-{os.urandom(4).hex()}", **self.options, **options}
-        address = f"{self.addresses}/{name}" if name else self.addresses
-        return closing(ZODB.DB(ClientStorage(address, consistency="linearizable", **options)))
-
-    def write(self, name: str = "", **blobs: bytes) -> None:
-        with self.open(name) as db, db.transaction() as connection:
-            for key, data in blobs.items():
-                with connection.root().setdefault(key, Blob()).open("w") as file:
-                    file.write(data)
-
-    def read(self, key: str, name: str = "", **options: Any) -> bytes:
-        with (
-            self.open(name, **options) as db,
-            db.transaction() as connection,
-            connection.root()[key].open() as file,
-        ):
-            return file.read()
-
-    def blobs(self, command: str, *words: object, **options: Any) -> str:
-        return run("blobs", command, self.store, "--from", self.addresses, *words, **options)
-
-    def offload(self, *words: object) -> dict[str, Any]:
-        return json.loads(self.blobs("offload", "--after", "0", "--json", *words))
-
-    def objects(self) -> list[Path]:
-        return sorted(self.store.glob("blobs/*/*/*"), key=lambda path: path.stat().st_size)
-
-    def age_sweeps(self, by_store: int, by_leader: int = 0) -> None:
-        """Backdate the records of all sweeps, by a number of seconds on each of the two clocks."""
-        for path in self.store.glob("sweeps/*"):
-            modified, (header, keys) = path.stat().st_mtime, path.read_bytes().split(b"\n", 1)
-            path.write_bytes(b"%d\n" % (int(header) - 1000 * by_leader) + keys)
-            os.utime(path, (0, modified - by_store))
-
-    def files(self) -> dict[Path, bytes]:
-        return {path: path.read_bytes() for path in self.store.rglob("*") if path.is_file()}
 
 
 @pytest.fixture
