@@ -13,7 +13,7 @@ from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync, sync_directory
 from zc.lockfile import LockError, LockFile
 from ZODB.blob import LAYOUT_MARKER
-from ZODB.FileStorage import FileStorage
+from ZODB.FileStorage import FileStorage, packed_version
 
 from .datafs_reader import DataFile
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
@@ -36,6 +36,7 @@ def open_datafs_target(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     if not path.absolute().parent.is_dir():
         raise CommandError(f"no such directory: {path.absolute().parent}", 2)
     if path.exists():
+        _prepare_existing(path)
         _require_intact(path)
         with _open(path, blob_dir) as target:
             yield target
@@ -74,6 +75,7 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     partial = path.with_name(path.name + ".part")
     written = False
     if partial.exists():
+        _prepare_existing(partial)
         _truncate_unfinished(partial)
     try:
         with _open(partial, blob_dir) as target:
@@ -89,11 +91,16 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
             partial.with_name(partial.name + suffix).unlink(missing_ok=True)
 
 
-def _require_intact(path: Path) -> None:
+def _prepare_existing(path: Path) -> None:
+    """Raise CommandError unless the file is a Data.fs or empty. An empty file gets the header of a Data.fs."""
     if not path.is_file() or not is_data_file(path):
         raise CommandError(f"{path} already exists and is not a Data.fs. It was not modified", 2)
     if path.stat().st_size == 0:
-        return
+        with path.open("r+b") as file:  # never truncates, because the file is not locked yet
+            file.write(packed_version)
+
+
+def _require_intact(path: Path) -> None:
     with DataFile(path) as file:
         file.scan_headers()
         damage = [each for each in file.corruptions if not each.harmless]
@@ -152,6 +159,8 @@ def _truncate_unfinished(partial: Path) -> None:
 
 
 def _is_empty(partial: Path) -> bool:
+    if partial.stat().st_size == 0:  # the disk had no space for the header
+        return True
     with DataFile(partial) as file:
         return file.scan_headers()[0] == Z64
 

@@ -1,4 +1,4 @@
-"""The locks of an export to a Data.fs."""
+"""An export to a Data.fs: its locks, and what it does with the files that it finds."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from types import SimpleNamespace
 import pytest
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.transfer.datafs_writer import open_datafs_target
+from ZODB.blob import FilesystemHelper
+from ZODB.utils import p64
 
-from tests.unit.ops.transfer.files import make_datafs, run_export, run_import
+from tests.unit.ops.transfer.files import content_of, make_datafs, offsets, run_export, run_import
 
 
 def test_a_lock_failure_is_not_reported_as_in_use(
@@ -40,3 +42,50 @@ def test_a_second_export_leaves_the_file_of_a_running_export_alone(tmp_path: Pat
             pass
         assert {file: file.read_bytes() for file in directory.iterdir()} == before
     assert not list(directory.iterdir())
+
+
+@pytest.mark.parametrize("name", ["out.fs", "out.fs.part"])
+def test_a_file_of_another_format_is_not_overwritten(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_text("notes")
+    with pytest.raises(CommandError, match=r"is not a Data\.fs"), open_datafs_target(tmp_path / "out.fs", None):
+        pass
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: "notes"}
+
+
+@pytest.mark.parametrize("name", ["out.fs", "out.fs.part"])
+def test_an_empty_file_is_filled(tmp_path: Path, db_address: str, name: str) -> None:
+    run_import(source := make_datafs(tmp_path / "Data.fs"), db_address)
+    (tmp_path / name).touch()
+    run_export(tmp_path / "out.fs", db_address)
+    assert content_of(tmp_path / "out.fs") == content_of(source)
+
+
+@pytest.mark.parametrize("torn_bytes", [2, 60])
+def test_a_resumed_export_truncates_only_the_torn_transaction(
+    tmp_path: Path, db_address: str, torn_bytes: int
+) -> None:
+    run_import(source := make_datafs(tmp_path / "Data.fs"), db_address)
+    (tmp_path / "out.fs.part").write_bytes(source.read_bytes()[: offsets(source)[4] + torn_bytes])
+    assert run_export(tmp_path / "out.fs", db_address).resumed_after == content_of(source)[3][0]
+    assert content_of(tmp_path / "out.fs") == content_of(source)
+    assert not list(tmp_path.glob("out.fs.part*"))
+
+
+def test_blobs_stay_readable_in_a_directory_that_has_lost_its_layout_marker(tmp_path: Path) -> None:
+    blobs = tmp_path / "blobs"
+    blob = Path(FilesystemHelper(str(blobs), "bushy").getBlobFilename(p64(1), p64(2)))
+    blob.parent.mkdir(parents=True)
+    blob.write_text("kept")
+    with open_datafs_target(make_datafs(tmp_path / "Data.fs"), blobs):
+        assert Path(FilesystemHelper(str(blobs)).getBlobFilename(p64(1), p64(2))).read_text() == "kept"
+
+
+def test_a_disk_without_space_for_the_header_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def mock_full_disk(path: str, blob_dir: None) -> None:
+        Path(path).touch()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("raftstorage.ops.transfer.datafs_writer.FileStorage", mock_full_disk)
+    with pytest.raises(OSError, match="No space"), open_datafs_target(tmp_path / "out.fs", None):
+        pass
+    assert not list(tmp_path.iterdir())
