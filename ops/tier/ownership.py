@@ -247,7 +247,8 @@ class Ownership:
         else:
             self._require_no_foreign_files()
             has_epochs = any(True for _ in self._store.files(EPOCHS_PREFIX))
-            if has_epochs and not self.has_token(epoch):
+            token = encode_token(epoch.token)
+            if has_epochs and self._read(epoch_key(epoch.number)) not in (token, token + COMPLETED_SUFFIX):
                 raise TierError(
                     f"the blob store {self._store.name} has no owner, and its epochs are not this cluster's. "
                     "Check the location"
