@@ -10,6 +10,7 @@ import sys
 import threading
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import obstore
 import pytest
@@ -306,3 +307,23 @@ def test_a_blob_store_url_with_credentials_is_refused(location):
     with pytest.raises(StoreError, match="must not contain a password") as caught:
         open_blob_store(location)
     assert "s3cret" not in str(caught.value)
+
+
+def test_a_lost_upload_is_not_mistaken_for_an_earlier_truncated_file(s3, bucket, tmp_path):
+    store = open_store(bucket)
+    store.create("blobs/1", b"da")
+    (path := tmp_path / "blob").write_bytes(b"data")
+    s3.choose_fault = lambda request: Fault(404, "NoSuchUpload") if request.method == "PUT" else None
+    with pytest.raises(BackupError):
+        store.move_in(path, "blobs/1")
+
+
+def test_only_a_backup_continues_after_an_inconclusive_probe_for_conditional_put(bucket):
+    backup, blob_store = open_store(bucket), open_blob_store(bucket)
+    for store in (backup, blob_store):
+        timeout = store.purpose.unavailable("timed out")
+        store._put_if_absent = Mock(side_effect=[timeout, None, timeout])  # the write, its retry, and the probe
+    backup.create("first", b"data")
+    with pytest.raises(StoreError, match="timed out"):
+        blob_store.create("first", b"data")
+    assert not (backup._has_conditional_put or backup._is_single_writer)

@@ -11,6 +11,7 @@ import subprocess
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from persistent.mapping import PersistentMapping
@@ -405,3 +406,50 @@ def test_restored_transactions_cannot_be_undone_if_their_history_was_pruned(site
         with pytest.raises(UndoError, match="non-undoable"):
             db.undo(thinned[-1].tid)
         assert db.run(lambda connection: connection.root["day"]) == "2025-12-04"
+
+
+def test_yearly_points_are_kept_and_a_dry_run_names_the_year_that_expires(site):
+    for _ in range(3):
+        site.commit_and_back_up(365 * DAY)
+    site.commit_and_back_up()
+    site.prune(Retention(years=3))
+    kept = ["2025-12-05", "2026-12-05", "2027-12-05", "2028-12-05"]
+    assert days(spans := listed(site.directory)) == [(day, day) for day in kept]
+    assert [day_at(site.directory, f"{year}-12-31T23:59") for year in (2025, 2026, 2027)] == kept[:3]
+    command = "backup", "prune", site.directory, "--keep", "2y", "--json"
+    preview = json.loads(run(*command, "--dry-run"))
+    assert days(preview["dropped"]) == days(spans[:1])
+    assert json.loads(run(*command))["moments"] == preview["kept"] == spans[1:]
+
+
+def test_a_prune_that_would_lose_a_retained_point_is_refused(site, monkeypatch):
+    before = site.files()
+    monkeypatch.setattr(prune_module, "_write", Mock(return_value=[]))
+    with pytest.raises(BackupError, match="would lack a point in time"):
+        site.prune(Retention(days=2))
+    assert site.files() == before
+
+
+def test_a_prune_is_not_published_if_its_new_segment_is_deleted_after_the_check(site):
+    before = site.files()
+
+    class CleanedUp(DirectoryStore):
+        """A mock of another run that deletes unpublished segments once the prune has read them."""
+
+        def stat(self, name):
+            if site.directory / name not in before:
+                self.remove(name)
+            return super().stat(name)
+
+    with pytest.raises(BackupError, match="was deleted by another run"):
+        site.prune(Retention(days=2), CleanedUp(site.directory))
+    assert site.files() == before
+
+
+def test_a_disk_without_space_for_the_manifest_keeps_every_point(site, monkeypatch):
+    before = listed(site.directory)
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(BackupError, match=r"No point in time was dropped.*of free space"):
+        site.prune(Retention(days=2))
+    assert listed(site.directory) == before
+    assert verify(site.archive()) == []

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import Blob, Database
@@ -15,11 +16,14 @@ from raftstorage.client.backup.manifest import Archive, blob_name
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.backups import compaction, job
 from raftstorage.ops.backups.job import BackupJob
+from raftstorage.ops.backups.repair import FileCheck
 from raftstorage.ops.backups.verify import verify
+from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
 from tests.unit.ops.backups.comparison import check, digest
+from tests.unit.ops.backups.runs import commit_blob, read_manifest
 
 
 class CountingStore:
@@ -144,3 +148,22 @@ def test_unmount_during_a_run_writes_no_manifest_to_the_mount_point(db: Database
     with pytest.raises(Unavailable, match="has disappeared from this location"):
         archive.publish(lambda old: old)
     assert not location.exists()
+
+
+def test_an_outage_is_not_taken_for_a_corrupt_segment(db: Database, tmp_path: Path) -> None:
+    store = open_store(str(tmp_path / "backup"))
+    for _ in range(2):
+        commit_blob(db)
+        back_up(Archive(store), db.storage.cluster)
+    archive, outage = Archive(store), Unavailable("timed out")
+    before, files = archive.manifest, FileCheck(archive, db.storage.cluster)
+    for work, errors in [
+        (files.repair_all, [outage]),
+        (files.repair_all, [BackupError("unreadable"), BackupError("unreadable"), outage]),
+        (lambda: files.repair_segment(before.parts[0]), [outage]),
+        (lambda: compaction.compact(archive), [outage]),
+    ]:
+        archive.segment = store.read = Mock(side_effect=errors)
+        with pytest.raises(Unavailable):
+            work()
+    assert (files.lost, files.unreadable, read_manifest(store.name)) == ([], [], before)

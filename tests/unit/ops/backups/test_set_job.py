@@ -120,3 +120,17 @@ def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp
     assert [each.point for each in BackupSet(backups.store).resolve(None)] == [Z64, kept, last]
     assert "database a failed" in output
     assert "move its directory" in output
+
+
+def test_a_database_that_takes_over_a_name_during_a_run_is_not_saved_in_its_place(tmp_path):
+    backups = BackupSet(open_store(str(tmp_path / "backup")))
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        hosting.catalog.create(["a"])
+        with BackupSetJob(backups, hosting.addresses, SECONDS) as job:
+            outdated = job._read_catalog()
+            hosting.catalog.rename("a", "old")
+            hosting.catalog.create(["a"])
+            last = hosting.database("a").lastTransaction()
+            job._read_catalog = Mock(side_effect=[outdated, job._read_catalog()])
+            assert not job.run().errors
+    assert [backups.find(name).manifest.last for name in ("old", "a")] == [Z64, last]

@@ -279,3 +279,19 @@ def test_certificate_stays_revoked_after_its_ca_is_removed(home: Authority) -> N
     home.issue("node", roles=["peer"])
     home.remove_authority(1)
     assert leaked in RevocationList(home.path / "node/ca.crl")
+
+
+def test_a_link_left_by_a_crash_is_removed_without_its_target(tmp_path: Path) -> None:
+    (notes := tmp_path / "notes").write_text("kept")
+    (link := tmp_path / "..link-crashed").symlink_to(notes)
+    authority.write_tls_directory(tmp_path, {"tls.crt": b"new"})
+    assert (link.is_symlink(), notes.read_text(), (tmp_path / "tls.crt").read_text()) == (False, "kept", "new")
+
+
+def test_a_certificate_of_another_authority_is_not_deleted_by_a_revocation(tmp_path: Path) -> None:
+    foreign = authority.local_certificates(tmp_path / "other").writer
+    (home := Authority(tmp_path / "home")).create_authority(30)
+    moved = foreign.rename(home.path / "writer")
+    with pytest.raises(CommandError, match="its CA is not in"):
+        home.revoke("writer")
+    assert (moved / "tls.key").exists()

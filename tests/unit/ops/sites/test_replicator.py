@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import ClientStorage
@@ -13,7 +14,8 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage import transaction_reader
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, TransactionReader
-from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
+from raftstorage.proto.epochs import Ancestry
 from raftstorage.proto.tids import Z64, next_tid, tid_to_seconds
 from ZODB.utils import z64
 
@@ -165,3 +167,32 @@ def test_a_pack_between_the_pages_of_a_transaction(
     storage.pack(None, None, gc=False)
     with pytest.raises(ClusterError, match="was packed while transaction"):
         list(large)
+
+
+def test_a_source_without_proof_of_common_history_is_not_followed(opened, storage, monkeypatch) -> None:
+    follower = Replicator(opened("site"), secondary := opened("here"), "there:1")
+    first = commit(storage, {z64: (z64, b"root")})
+    follower.begin()
+    follower.catch_up()
+    commit(storage, {z64: (first, b"later")})
+    monkeypatch.setattr("raftstorage.ops.sites.sources.compare", Mock(return_value=Ancestry.UNKNOWN))
+    with pytest.raises(SiteRoleRefused, match="cannot verify"):
+        follower.begin()
+    assert secondary.read_point() == first
+
+
+def test_a_promoted_site_does_not_fence_itself(opened) -> None:
+    site = opened("here")
+    with pytest.raises(SiteRoleRefused, match="that is this cluster"):
+        fence_old_primary(site, site, get_site_role(site))
+    assert not get_site_role(site).stopped
+
+
+def test_nothing_is_copied_from_a_source_that_was_rolled_back_since_its_check(opened, storage) -> None:
+    follower = Replicator(opened("site"), secondary := opened("here"), "there:1")
+    follower.begin()
+    commit(storage, {z64: (z64, b"root")})
+    follower._source._rollback_epoch -= 1  # mocks a check from before a rollback
+    with pytest.raises(SiteRoleRefused, match="rolled back"):
+        follower.catch_up()
+    assert secondary.read_point() == Z64

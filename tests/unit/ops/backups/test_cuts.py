@@ -1,0 +1,70 @@
+"""Which cuts of a backup set are published and deleted."""
+
+import os
+
+import pytest
+from raftstorage.client.backup.manifest import CorruptManifest
+from raftstorage.client.backup.stores import DirectoryStore
+from raftstorage.ops.backups import cuts
+from raftstorage.ops.backups.cuts import Cut, CutEntry, CutFiles
+from raftstorage.proto.tids import Z64
+
+
+def make_cut(last, name="shop"):
+    return Cut(0.0, [CutEntry("", name, last.to_bytes(8), Z64)])
+
+
+def publish(directory, names):
+    """Publish one cut for each name of the database, and return the files, oldest first."""
+    for last, name in enumerate(names):
+        CutFiles(DirectoryStore(directory)).publish(make_cut(last, name))
+    return sorted(directory.iterdir(), reverse=True)
+
+
+@pytest.mark.parametrize(
+    ("names", "old", "corrupt", "kept"),
+    [
+        pytest.param("aabbaaaa", 7, None, [1, 3, 5, 6, 7], id="the last cut before each rename"),
+        pytest.param("aaaaaa", 2, None, [1, 2, 3, 4, 5], id="recent cuts"),
+        pytest.param("aaabbb", 5, 2, [1, 2, 3, 4, 5], id="a corrupt cut and its predecessor"),
+    ],
+)
+def test_a_cleanup_keeps(tmp_path, monkeypatch, names, old, corrupt, kept):
+    monkeypatch.setattr(cuts, "MIN_RETAINED_MANIFESTS", 2)
+    paths = publish(tmp_path, names)
+    if corrupt is not None:
+        paths[corrupt].write_text("corrupt")
+    (foreign := tmp_path / "CUT-notes.json").touch()
+    for path in [foreign, *paths[:old]]:
+        os.utime(path, (0, 0))
+    CutFiles(DirectoryStore(tmp_path)).clean_up()
+    assert set(tmp_path.iterdir()) == {foreign, *(paths[number] for number in kept)}
+
+
+@pytest.mark.parametrize(("rival", "expected"), [(1, [2, 1]), (3, [3])])
+def test_the_later_state_of_two_concurrent_runs_becomes_the_latest_cut(tmp_path, rival, expected):
+    files = CutFiles(store := DirectoryStore(tmp_path))
+
+    def create_after_rival(name, data):
+        del store.create
+        files.publish(make_cut(rival))
+        store.create(name, data)
+
+    store.create = create_after_rival
+    assert files.publish(make_cut(2)) == next(files.read_all())
+    assert [int.from_bytes(each.last) for each in files.read_all()] == expected
+
+
+def test_an_older_cut_does_not_pass_for_the_latest(tmp_path):
+    older, latest = publish(tmp_path, "aa")
+    latest.write_bytes(older.read_bytes())
+    with pytest.raises(CorruptManifest, match="contents of another cut"):
+        next(CutFiles(DirectoryStore(tmp_path)).read_all())
+
+
+def test_a_reader_skips_a_cut_that_is_deleted_after_the_listing(tmp_path):
+    paths, store = publish(tmp_path, "aaa"), DirectoryStore(tmp_path)
+    listing = list(store.files(cuts.CUT))
+    store.files = lambda prefix: listing  # mocks a stale listing
+    paths[1].unlink()
+    assert [each.number for each in CutFiles(store).read_all()] == [3, 1]

@@ -1,0 +1,136 @@
+"""An in-place restore that cannot finish leaves the database as it is."""
+
+import os
+from contextlib import nullcontext
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
+from raftstorage.client.storage.errors import RecordTooLarge
+from raftstorage.ops.backups import in_place
+from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.gc_mark import has_backup_mark
+from raftstorage.ops.backups.in_place import restore_in_place
+from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
+from raftstorage.ops.backups.writer import back_up
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
+from raftstorage.proto.epochs import Ancestry
+from raftstorage.proto.tids import Z64
+
+from tests.support.ledger import run
+from tests.unit.node.databases import read, write
+
+
+@pytest.fixture
+def db(db_address):
+    with open_database(db_address, consistency="linearizable") as db:
+        yield db
+
+
+@pytest.fixture
+def target(db):
+    return db.storage.cluster
+
+
+@pytest.fixture
+def source(db, target, tmp_path):
+    """The state "saved" of a database whose state is now "current"."""
+    write(db, state="saved")
+    back_up(archive := Archive(open_store(f"{tmp_path}/backup")), target)
+    write(db, state="current")
+    return RestorePoint("1", archive, archive.manifest.last)
+
+
+def assert_refused(db, pairs, message):
+    with pytest.raises(BackupError, match=message):
+        restore_in_place(pairs)
+    assert read(db)["state"] == "current"
+
+
+def test_unusable_targets_and_points_are_refused(db, source, target, monkeypatch):
+    pairs = [(source, target)]
+    assert_refused(db, pairs * 2, "given twice")
+    assert_refused(db, pairs * (MAX_JOINT_PARTICIPANTS + 1), "can change at most")
+    assert_refused(db, [(source._replace(point=Z64), target)], "no data at that time")
+    for ancestry in (Ancestry.UNKNOWN, Ancestry.ASSUMED):
+        monkeypatch.setattr(in_place, "compare_restore_point", Mock(return_value=ancestry))
+        assert_refused(db, pairs, "nothing proves")
+    monkeypatch.setattr(target, "supports_level", Mock(return_value=False))
+    assert_refused(db, pairs, "too old")
+
+
+def test_a_fenced_site_is_not_restored(db, db_address, source, target):
+    set_site_role(target, pb.Stand(stop={"takeover": os.urandom(16), "site": f"{db_address}-other"}))
+    for options in ([], ["--in-place", "--yes"]):
+        assert "fenced site" in run("restore", source.archive.store.name, "--to", db_address, *options, status=1)
+    assert read(db) == {"state": "current"}
+
+
+def test_a_restore_that_is_always_overtaken_gives_up(db, source, target, monkeypatch):
+    commit = in_place._commit
+
+    def commit_after_writer(participants):
+        write(db, count=read(db).get("count", 0) + 1)
+        return commit(participants)
+
+    monkeypatch.setattr(in_place, "_hold_writers", lambda targets: nullcontext())  # mocks a lost hold
+    monkeypatch.setattr(in_place, "_commit", commit_after_writer)
+    assert_refused(db, [(source, target)], "other commits got ahead")
+    assert read(db)["count"] == in_place.MAX_ATTEMPTS
+
+
+@pytest.mark.parametrize(("reason", "message"), [(pb.NO_UPLOAD, "packs keep changing"), (pb.INVALID, "INVALID")])
+def test_a_refused_commit_changes_nothing(db, source, target, monkeypatch, reason, message):
+    monkeypatch.setattr(target, "commit", Mock(side_effect=RequestRefused(pb.Failure(reason=reason))))
+    assert_refused(db, [(source, target)], message)
+
+
+def test_an_unknown_outcome_is_neither_retried_nor_reported_as_a_refusal(source, target, monkeypatch):
+    monkeypatch.setattr(target, "commit", Mock(side_effect=CommitOutcomeUnknown("no response")))
+    with pytest.raises(CommitOutcomeUnknown, match="raftstorage log"):
+        restore_in_place([(source, target)])
+    target.commit.assert_called_once()
+
+
+def test_a_pack_beyond_the_plan_invalidates_it(db, source, target):
+    plan = RestorePlan(source, target)
+    write(db, state="later")
+    db.pack()
+    with pytest.raises(PlanOutdated):
+        plan.compare()
+
+
+def test_a_rollback_invalidates_the_plan(source, target):
+    plan = RestorePlan(source, target)
+    plan.compare()
+    plan._epoch -= 1  # mocks a plan from before a rollback
+    with pytest.raises(PlanOutdated):
+        plan.catch_up()
+
+
+def test_a_large_record_that_a_pack_has_removed_invalidates_the_plan(source, target, monkeypatch):
+    monkeypatch.setattr("raftstorage.ops.backups.in_place_plan.fill_large_records", Mock(return_value=False))
+    with pytest.raises(PlanOutdated):
+        RestorePlan(source, target).compare()
+
+
+def test_a_saved_record_above_the_current_limit_is_refused(source, target):
+    plan = RestorePlan(source, target)
+    plan.target = Mock(wraps=target, invalidations=target.invalidations, limits=Mock(max_record_bytes=1))
+    with pytest.raises(RecordTooLarge):
+        plan.compare()
+
+
+def test_an_outage_is_not_taken_for_a_backup_without_the_keep_garbage_mark(source):
+    archive = source.archive
+    archive.manifest = replace(archive.manifest, keeps_garbage=None)  # as an older release wrote it
+    archive.segment = Mock(side_effect=Unavailable("timed out"))
+    with pytest.raises(Unavailable):
+        has_backup_mark(archive)

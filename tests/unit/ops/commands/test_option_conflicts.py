@@ -1,0 +1,24 @@
+"""Commands that delete or overwrite data refuse an option that they would otherwise ignore."""
+
+import pytest
+
+from tests.support.ledger import run
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("restore ./b --to NODE --dry-run", "require --in-place"),
+        ("restore ./b --to NODE --in-place --all", "cannot be combined with --dir or --all"),
+        ("restore ./b --to NODE --in-place --with blog --storage shop", "cannot be combined with --storage"),
+        ("blobs offload ./store --from NODE --follow --dry-run", "cannot be combined with --follow"),
+        ("pack NODE --days 1 --collect-in shop", "requires --scheduled"),
+        ("pack NODE --scheduled", "requires --days or --time"),
+        ("pack NODE --scheduled --days 1 --no-collect", "excludes --collect and --no-collect"),
+        ("pack NODE/shop --days 1 --all", "cannot be combined with the database name"),
+    ],
+)
+def test_conflicting_options_are_refused(command, message, nobody, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert message in run(*command.replace("NODE", nobody).split(), status=2)
+    assert not list(tmp_path.iterdir())

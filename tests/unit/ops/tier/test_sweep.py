@@ -1,0 +1,61 @@
+"""A sweep stops deleting when it loses its epoch or its store."""
+
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.ops.tier import sweep
+from raftstorage.ops.tier.errors import Fenced
+from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.proto.stores.interface import Missing, Unavailable
+from raftstorage.proto.tier import sweep_key
+
+from tests.support.blob_tier import run
+
+GRACE_SECONDS = 3600
+
+
+@pytest.fixture
+def due_sweep(site, tier, store):
+    """A sweep that would delete both objects of the store."""
+    site.offload()
+    site.write(first=b"", second=b"")
+    run("pack", site.addresses, "--days", "0")
+    site.offload()
+    site.age_sweeps(by_store=2 * GRACE_SECONDS, by_leader=2 * GRACE_SECONDS)
+    return sweep.Sweep(tier, store, Ownership(tier, store).begin_epoch(), GRACE_SECONDS)
+
+
+def test_a_sweep_stops_when_another_offloader_takes_over(site, tier, store, due_sweep, monkeypatch):
+    remove = store.remove
+
+    def remove_and_take_over(name):
+        remove(name)
+        Ownership(tier, store).begin_epoch()
+
+    store.remove = remove_and_take_over
+    monkeypatch.setattr(sweep, "DELETIONS_PER_CHECK", 1)
+    with pytest.raises(Fenced, match="during the sweep"):
+        due_sweep.run()
+    assert len(site.objects()) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "behaviour", "error"),
+    [("stat", {"return_value": None}, Missing), ("remove", {"side_effect": Unavailable("down")}, Unavailable)],
+)
+def test_an_abandoned_sweep_changes_nothing(site, store, due_sweep, monkeypatch, method, behaviour, error):
+    before = site.files()
+    monkeypatch.setattr(sweep, "MAX_CONSECUTIVE_FAILURES", 2)
+    monkeypatch.setattr(store, method, Mock(**behaviour))
+    with pytest.raises(error):
+        due_sweep.run()
+    assert site.files() == before
+    assert site.offload("--grace", "1h")["sweep"]["deleted"] == 2
+
+
+@pytest.mark.parametrize("name", ["sweeps/copy", sweep_key(99)])
+def test_a_foreign_or_later_record_is_neither_used_nor_deleted(site, due_sweep, name):
+    (record,) = site.store.glob("sweeps/*")
+    record.rename(site.store / name)
+    assert due_sweep.run().pending == len(site.objects()) == 2
+    assert (site.store / name).exists()
