@@ -95,7 +95,12 @@ class Blob(Persistent):  # type: ignore[misc]
         if made:
             self._create_uncommitted_file()
         try:
-            rename_or_copy_blob(filename, self._p_blob_uncommitted, chmod=False)
+            working_copy = Path(str(self._p_blob_uncommitted))
+            # A copy from another file system can fail halfway, so it must not write to the working copy.
+            with tempfile.TemporaryDirectory(dir=working_copy.parent) as directory:
+                staged = Path(directory, working_copy.name)
+                rename_or_copy_blob(filename, staged, chmod=False)
+                staged.replace(working_copy)
         except BaseException:
             if made:
                 self._p_blob_uncommitted = None
