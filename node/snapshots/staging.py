@@ -252,10 +252,7 @@ class StagingArea:
     def _read_resume_points(self) -> dict[_Key, dict[int, int]]:
         """Return the saved resume points of each file, as a mapping from position to the checksum up to there."""
         resume_points: defaultdict[_Key, dict[int, int]] = defaultdict(dict)
-        try:
-            lines = self._files.read_all(self._directory / "positions").decode(errors="replace").splitlines()
-        except FileNotFoundError:
-            lines = []
+        lines = self._files.read_all(self._directory / "positions").decode(errors="replace").splitlines()
         for line in lines:
             fields = line.split(" ", 4)
             try:
