@@ -9,6 +9,7 @@ import subprocess
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ZODB
@@ -333,3 +334,28 @@ def test_a_directory_follows_its_timeline_and_rejects_an_unrelated_timeline(
     with pytest.raises(WrongCluster, match="of timeline two, but the database is on timeline three"):
         opened().check_timeline("three", ("one",))
     opened().check_timeline("two", ())
+
+
+def test_publishing_survives_the_removal_of_the_empty_parent(opened, tmp_path):
+    blobs, replace = opened(), Path.replace
+    (source := tmp_path / "source").write_bytes(b"data")
+    staged = blobs.stage(p64(1), str(source))
+
+    def remove_parent_once(path, target):
+        if mock_replace.call_count == 1:
+            target.parent.rmdir()
+        return replace(path, target)
+
+    with mock.patch.object(Path, "replace", autospec=True, side_effect=remove_parent_once) as mock_replace:
+        blobs.publish(staged, p64(1), SERIAL)
+    assert blobs.load(p64(1), SERIAL).read_bytes() == b"data"
+
+
+def test_a_marker_that_cannot_be_written_is_removed(tmp_path):
+    with mock.patch.object(
+        cache, "os", mock.Mock(wraps=os, **{name: getattr(os, name) for name in dir(os) if name.startswith("O_")})
+    ) as mock_os:
+        mock_os.write.side_effect = OSError(errno.ENOSPC, "full")
+        with pytest.raises(OSError, match="full"):
+            cache._read_or_create_marker(tmp_path / ".cluster", CLUSTER, None)
+    assert not (tmp_path / ".cluster").exists()

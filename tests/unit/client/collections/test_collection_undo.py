@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from persistent.list import PersistentList
@@ -167,3 +168,22 @@ def test_undo_through_a_wrapper_that_encodes_records(tmp_path):
             with db.transaction() as connection:
                 books = connection.root.books
                 assert (books.find().distinct("price"), books.check()) == ([0, 1, 2], [])
+
+
+@pytest.mark.parametrize("db", ["embedded"], indirect=True)
+def test_undo_recomputes_the_indexes_after_a_conflict(db: Database, tmp_path: Path) -> None:
+    with db.transaction() as connection:
+        connection.root["books"][3].isbn = 30
+    vote = db.storage.tpc_vote
+
+    def vote_after_another_commit(metadata: Any) -> Any:
+        if mock_vote.call_count == 1:
+            with open_database(f"embedded:{tmp_path}/db") as other, other.transaction() as connection:
+                connection.root["books"].update(Book(number) for number in range(100, 400))  # splits the leaf
+        return vote(metadata)
+
+    with mock.patch.object(db.storage, "tpc_vote", side_effect=vote_after_another_commit) as mock_vote:
+        undo_last(db)
+    assert mock_vote.call_count == 2
+    with db.transaction() as connection:
+        assert sorted(book.isbn for book in connection.root["books"]) == [*range(5), *range(100, 400)]

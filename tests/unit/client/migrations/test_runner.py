@@ -6,13 +6,17 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from BTrees.IOBTree import IOBTree
 from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import (
+    ClientDisconnected,
     ClientStorage,
+    CommitOutcomeUnknown,
+    ConflictError,
     Connection,
     Database,
     StepFailed,
@@ -447,3 +451,43 @@ def test_step_distinguishes_nested_classes() -> None:
             connection.root["fleet"] = [Fleet.Bus(), Fleet.Tram()]
         migrate(db, steps)
     assert (buses, trams) == ([Fleet.Bus], [Fleet.Tram])
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_unknown_commit_outcomes_do_not_repeat_or_skip_objects(db: Database, is_committed: bool) -> None:
+    run, steps = db.run, doubling()
+
+    @steps.once(2)
+    def add(connection: Connection) -> None:
+        connection.root["other"].price += 1
+
+    def lose_every_other_response(function, **options):
+        if not options.get("note") or mock_run.call_count % 2:
+            return run(function, **options)
+        if is_committed:
+            run(function, **options)
+        raise CommitOutcomeUnknown("no response")
+
+    with mock.patch.object(db, "run", side_effect=lose_every_other_response) as mock_run:
+        migrate(db, steps)
+    assert prices(db) == DOUBLED
+    assert db.run(lambda connection: connection.root["other"].price) == 2
+
+
+@pytest.mark.parametrize("error", [ConflictError, ClientDisconnected])
+def test_a_failed_batch_does_not_repeat_or_skip_objects(db: Database, monkeypatch, error) -> None:
+    monkeypatch.setattr(runner, "MAX_BATCH_ATTEMPTS", 1)
+    monkeypatch.setattr(runner, "TARGET_BATCH_SECONDS", float("inf"))
+    steps, errors = Steps(), [error()]
+
+    @steps.each(1, Car)
+    def double(car: Car) -> None:
+        car.price *= 2
+        if car.price == DOUBLED[MANY // 2] and errors:
+            raise errors.pop()
+
+    if error is ClientDisconnected:
+        with pytest.raises(ClientDisconnected):
+            migrate(db, steps)
+    migrate(db, steps)
+    assert not errors and prices(db) == DOUBLED

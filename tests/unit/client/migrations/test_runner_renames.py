@@ -162,3 +162,17 @@ def test_new_names_must_be_importable(tmp_path: Path) -> None:
                 ValueError, match=f"^step 1, renamed: cannot import the new name {name}: No module named"
             ):
                 migrate(db, steps)
+
+
+def test_objects_of_a_missing_class_are_reported_and_left_unchanged(db_address, modules, monkeypatch, caplog):
+    fill(db_address, modules[0])
+    steps, visited = Steps(), []
+
+    @steps.each(1, modules[1].Car)
+    def visit(car):
+        visited.append(car)
+
+    monkeypatch.delitem(sys.modules, "old_garage")
+    with open_database(db_address) as db:
+        migrate(db, steps)
+    assert not visited and "cannot be imported: old_garage.Car" in caplog.text

@@ -86,3 +86,17 @@ def test_zodb_keeps_the_content_of_an_evicted_blob(
     manager.commit()
     with db.transaction() as connection, connection.root()["blob"].open() as file:
         assert file.read() == expected
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_incomplete_working_copy_is_not_committed(db: Database, is_retried: bool) -> None:
+    with db.transaction() as connection:
+        connection.root["blob"] = Blob(b"data")
+    with db.transaction() as connection:
+        blob = connection.root["blob"]
+        with mock.patch("shutil.copyfileobj", side_effect=OSError), pytest.raises(OSError):
+            blob.open("a")
+        if is_retried:
+            with blob.open("a") as file:
+                file.write(b"+")
+    assert committed_data(db) == (b"data+" if is_retried else b"data")

@@ -14,7 +14,7 @@ from raftstorage.client import open as open_database
 from zc.zlibstorage import ZlibStorage
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
-from ZODB.POSException import UndoError
+from ZODB.POSException import UndoError, Unsupported
 
 from tests.unit.client.objects.sample_classes import Car, Counter
 from tests.unit.client.objects.storages import relstorage
@@ -122,3 +122,16 @@ def test_removed_root_is_created_again(make: Callable[[Path], Any], tmp_path: Pa
         db.undo(made, removed)  # the original root exists again
         with db.transaction() as connection:
             assert not connection.root()
+
+
+def test_storage_that_always_collects_is_not_packed_if_garbage_must_be_kept(monkeypatch):
+    packs = []
+    with open_database("memory:") as db:
+        monkeypatch.setattr(
+            db.storage, "pack", lambda until, references: packs.append(until)
+        )  # a mock without `gc`
+        with pytest.raises(Unsupported, match="without garbage collection"):
+            db.pack(collect=False)
+        assert not packs
+        db.pack(collect=True)
+        assert len(packs) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import pickle
 import sys
 import types
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from persistent import Persistent
 from persistent.wref import WeakRef
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.objects.export import rewrite_record
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import ExportError
 
@@ -140,3 +142,39 @@ def test_invalid_or_truncated_export_changes_nothing(db: Any) -> None:
         check_size = len(db.storage)
         connection.import_(io.BytesIO(intact))
     assert len(db.storage) == check_size + 3
+
+
+def test_import_of_a_truncated_blob_leaves_no_file(db: Any) -> None:
+    file = io.BytesIO()
+    with db.transaction() as connection:
+        connection.root["blob"] = Blob(bytes(1000))
+        connection.export(connection.root["blob"], file)
+    with db.transaction() as connection, pytest.raises(ExportError):
+        connection.import_(io.BytesIO(file.getvalue()[:-500]))
+    assert not list(Path(db.storage.temporaryDirectory()).glob("import-*"))
+
+
+@pytest.mark.parametrize(
+    ("reference", "expected"),
+    [
+        ("original", b"ORIGINAL"),
+        ([b"original"], ["w", (b"ORIGINAL",)]),
+        (["m", ("other", b"original", Car)], ["m", ("other", b"original", Car)]),
+    ],
+    ids=["Python 2", "old weak", "other database"],
+)
+def test_rewritten_record_keeps_uncommon_references(db: Any, reference: Any, expected: Any) -> None:
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, value):
+            return reference if value is ... else None
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, value):
+            return value
+
+    pickler = Pickler(file := io.BytesIO(), 3)
+    pickler.dump(Car)
+    pickler.dump({"next": ...})
+    with db.transaction() as connection:
+        unpickler = Unpickler(io.BytesIO(rewrite_record(file.getvalue(), connection, bytes.upper)))
+    assert (unpickler.load(), unpickler.load()) == (Car, {"next": expected})

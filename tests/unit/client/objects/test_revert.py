@@ -102,3 +102,11 @@ def test_object_behind_a_cross_database_reference_is_reverted_only_in_its_own_da
                 connection.revert(past.root.report)
             connection.get_connection("archive").revert(past.root.report)
             assert connection.root.report["text"] == "good"
+
+
+def test_revert_to_the_current_object_is_refused() -> None:
+    with open_database("memory:") as db, db.transaction() as connection:
+        connection.root["text"] = "new"
+        with pytest.raises(ValueError, match="requires an earlier version"):
+            connection.revert(connection.root())
+        assert connection.root["text"] == "new"

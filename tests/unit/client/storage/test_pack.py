@@ -302,3 +302,12 @@ def test_an_empty_storage_has_no_record(cluster: FakeCluster, storage: ClientSto
     pages(cluster, {}, 10)
     with pytest.raises(ValueError, match="no records"):
         storage.record_iternext()
+
+
+def test_read_only_client_warns_that_it_cannot_protect_referenced_objects(
+    embedded, db_address, open_storage, caplog
+):
+    before = embedded.lastTransaction()
+    open_storage(db_address, read_only=True).mark_referenced()
+    assert "always pack it with gc=False" in caplog.text
+    assert embedded.lastTransaction() == before

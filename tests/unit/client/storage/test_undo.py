@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from base64 import encodebytes
 from collections.abc import Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from raftstorage.client.storage.errors import PackedAway
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from ZODB import POSException, interfaces
 from ZODB.Connection import TransactionMetaData
+from ZODB.FileStorage import FileStorage
 from ZODB.tests.MinPO import MinPO
 from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle
 from ZODB.utils import p64, u64, z64
@@ -384,3 +386,30 @@ def test_undo_loads_objects_in_batches(storage: ClientStorage, monkeypatch: pyte
             assert ("new" in connection.root()) is exists
             assert [each.value for each in connection.root().get("new", ())] == [*range(100 * exists)]
         requested.clear()
+
+
+def test_undo_does_not_delete_a_recreated_object_that_changed_later(storage: ClientStorage) -> None:
+    oid = storage.new_oid()
+    created = commit(storage, {oid: (z64, counter(1))})
+    recreated = undo(storage, undo(storage, created))
+    changed = commit(storage, {oid: (recreated, counter(2))})
+    with pytest.raises(POSException.UndoError):
+        undo(storage, recreated)
+    assert storage.load(oid) == (counter(2), changed)
+
+
+def test_undo_id_that_is_not_base64_is_refused(storage: ClientStorage) -> None:
+    storage.tpc_begin(metadata := TransactionMetaData())
+    with pytest.raises(POSException.UndoError, match="Invalid transaction id"):
+        storage.undo(b"x", metadata)
+    storage.tpc_abort(metadata)
+
+
+def test_copy_of_several_undos_in_one_transaction_keeps_the_last_record(storage: ClientStorage, tmp_path) -> None:
+    with closing(FileStorage(str(tmp_path / "Data.fs"))) as source:
+        tids = [z64]
+        for value in (1, 2, 3):
+            tids.append(commit(source, {z64: (tids[-1], counter(value))}))
+        undone = undo(source, tids[3], tids[2])
+        storage.copyTransactionsFrom(source)
+    assert storage.load(z64) == (counter(1), undone)

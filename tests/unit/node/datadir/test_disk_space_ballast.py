@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from raftstorage.node.datadir import disk_space
@@ -33,3 +35,11 @@ def test_the_ballast_is_released_at_startup_on_a_full_disk(
         monkeypatch.setattr(disk_space, "disk_usage", lambda directory: DiskUsage(free, 10_000 * MIB))  # noqa: B023
         disk_space.release_ballast(tmp_path)
         assert size(tmp_path) == left
+
+
+def test_ballast_that_cannot_be_allocated_is_removed(tmp_path):
+    (tmp_path / "node.json").touch()
+    with mock.patch("os.posix_fallocate", side_effect=OSError(errno.ENOSPC, "full"), create=True) as allocate:
+        disk_space.ensure_ballast(tmp_path, mock.Mock(total=1 << 40, free=1 << 40), 0)
+    assert allocate.called
+    assert [path.name for path in tmp_path.iterdir()] == ["node.json"]

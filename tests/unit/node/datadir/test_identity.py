@@ -7,8 +7,11 @@ import fcntl
 import json
 import os
 import sys
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from raftstorage.node import main
@@ -257,3 +260,24 @@ def test_addresses_may_be_comma_separated_as_in_other_commands(
     assert seen_options[0].others == ("a:1", "b:2", "c:3", "d:4", "e:5")
     for bad in ("", "a:1,,b:2", "a:1 b:2"):
         assert main.main([*argv, "--join", bad]) == 2
+
+
+def test_a_failed_write_keeps_the_identity(tmp_path: Path) -> None:
+    first = claimed(tmp_path)
+    with (
+        closing(NodeDirectory.open(tmp_path)) as directory,
+        mock.patch("raftstorage.node.datadir.identity.sync", side_effect=OSError),
+        pytest.raises(DirectoryError, match="cannot be written"),
+    ):
+        directory.write(replace(directory.metadata, identity=NodeIdentity(CLUSTER, 2, MEMBERS)))
+    assert claimed(tmp_path) == first
+
+
+def test_an_unreadable_identity_is_not_replaced(tmp_path: Path) -> None:
+    first = claimed(tmp_path)
+    with (
+        mock.patch.object(Path, "read_bytes", side_effect=PermissionError),
+        pytest.raises(DirectoryError, match="cannot be read"),
+    ):
+        claimed(tmp_path)
+    assert claimed(tmp_path) == first

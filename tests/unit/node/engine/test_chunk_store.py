@@ -274,3 +274,12 @@ def test_segments_of_offloaded_blobs_are_unlinked_while_they_are_still_in_the_lo
     assert node.engine.databases.linked_files.is_cleanup_due, (
         "cleanup must be due once the log releases the segments"
     )
+
+
+def test_chunk_whose_prefix_occurs_earlier_in_the_entry_is_linked_at_its_own_offset(node: Node) -> None:
+    padding = bytes(BLOB_CHUNK_BYTES)
+    entry = chunk(0, padding)
+    data = (entry[: entry.index(padding)] * 3 + DATA)[:BLOB_CHUNK_BYTES]
+    node.feed(chunk(0, data), *commit(1, with_blob(1, data)))
+    node.cut()
+    assert node.files and blob(node.engine) == data

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from unittest import mock
 
 import pytest
 from raftstorage.node.engine.types import MarkedPage
 from raftstorage.node.pack.gc import MarkBitmap
+from raftstorage.node.raft.types import NotLeader
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.engine.commands import p64
@@ -177,3 +179,17 @@ def test_invalid_marks_change_nothing(node: Node, command: pb.MarksCommand) -> N
     (entry,) = node.log
     assert node.engine.apply(entry).rejection
     assert node.engine.gc_marks.mark_progress is None and not node.engine.gc_marks.read_pages(0, 10)
+
+
+def test_rejected_proposals_lose_no_marks(node: Node) -> None:
+    propose = node.propose
+
+    def reject_first_attempt(data: bytes) -> int:
+        if pb.Command.FromString(data).HasField("marks") and mock_propose.mock_calls.count(mock.call(data)) % 2:
+            raise NotLeader("a transfer is in progress")
+        return propose(data)
+
+    with mock.patch.object(node, "propose", side_effect=reject_first_attempt) as mock_propose:
+        assert a_pack_of_many(node) > 900
+    node.finish()
+    assert node.objects() == set(range(2000))

@@ -96,3 +96,19 @@ def test_a_gap_request_does_not_pack_complete_history():
     node = with_garbage()
     pack(node, ONE, is_gap=True)
     assert not node.engine.packed_tid
+
+
+def test_a_mark_in_the_root_protects_garbage_while_proposals_are_rejected(monkeypatch):
+    node = with_garbage()
+    pack(node, collect=True, unless_marked=True)
+    size = len(KEEP_GARBAGE_ATTRIBUTE)
+    marked = fake_node.record(size=size).replace(b"x" * size, KEEP_GARBAGE_ATTRIBUTE)
+    monkeypatch.setattr(fake_node, "record", lambda: marked)
+    node.write({0: []})
+    node.leads = False
+    while node.packer.step():
+        pass
+    assert node.packer.is_proposal_rejected
+    node.leads = True
+    node.finish()
+    assert node.objects() == {0, 1} and node.engine.packs.keeps_garbage

@@ -10,6 +10,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.commands import p64
+from tests.unit.node.engine.site_commands import stop
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 
 
@@ -135,3 +136,18 @@ def test_waiting_pack_does_not_make_a_later_pack_collect_garbage(node: Node) -> 
     node.packer.resume_deferred_pack()
     node.finish()
     assert (node.engine.packed_tid, node.objects()) == (last, {0, 1})
+
+
+def test_fenced_site_neither_resumes_nor_starts_a_pack(node: Node) -> None:
+    node.engine.apply(Entry(1, node.last_index + 1, EntryKind.MEMBERSHIP, LEVEL))
+    node.pack()
+    node.finish()
+    node.subscribe("nightly", node.engine.last_tid)
+    assert not stop(node.engine).rejection
+    node.packer.resume_deferred_pack()
+    assert node.log == []
+    node.replies.clear()
+    response = node.pack(TWO)
+    node.finish()
+    assert (response or node.replies[0]).failure.reason == pb.READ_ONLY
+    assert revisions(node) == 2

@@ -11,6 +11,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.wal import Wal
 from raftstorage.node.wal.files import SYSTEM
 
+from tests.unit.node.wal.log_directory import entries, filled, reopened
+
 SIZE = (2 << 20) + 4096
 
 
@@ -85,3 +87,10 @@ def test_zeros_are_written_ahead_of_small_entries_if_there_is_space(
     wal = Wal.open(tmp_path)
     assert list(wal.entries(1, len(entries) + 1, 1 << 20)) == entries
     wal.close()
+
+
+def test_short_writes_continue_at_the_right_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:50], offset))
+    filled(tmp_path, 3).close()
+    assert tuple(reopened(tmp_path).entries) == entries(1, 3)

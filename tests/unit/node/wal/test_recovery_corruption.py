@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import random
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from raftstorage.node.wal.segment import Segment
 
 from tests.simulation.disk import LOG, SECTOR, SimFiles
 from tests.support.fuzzing import explore
+from tests.unit.node.wal.log_directory import filled, reopened
 from tests.unit.node.wal.log_model import SEGMENT, State, batches, observed, outcomes, writes_of
 
 
@@ -229,3 +230,17 @@ def damage_under_an_open_log(disk: Disk, data: st.DataObject) -> None:
 
 def test_corruption_of_an_open_log_never_returns_wrong_data() -> None:
     explore(damage_under_an_open_log, 50)
+
+
+def test_zeroed_tail_of_an_earlier_segment_is_refused_and_nothing_is_truncated(tmp_path: Path) -> None:
+    with closing(filled(tmp_path, 6)) as wal:
+        path, _, offset = wal.locate_entry(2)
+        start = offset - fmt.RECORD_HEADER_BYTES - fmt.ENTRY_HEADER_BYTES
+        data = path.read_bytes()
+        path.write_bytes(data[:start].ljust(len(data), b"\0"))
+        with pytest.raises(WalCorrupt, match="entry 2"):
+            wal.entries(2, 3, 1 << 20)
+    before = {each: each.read_bytes() for each in tmp_path.glob("*.segment")}
+    with pytest.raises(WalCorrupt, match="the records end here"):
+        reopened(tmp_path)
+    assert {each: each.read_bytes() for each in before} == before

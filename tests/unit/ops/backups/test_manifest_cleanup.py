@@ -5,13 +5,15 @@ import shutil
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup import manifest as manifest_module
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing
+from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing, Unavailable
 from raftstorage.ops.backups import prune as prune_module
 from raftstorage.ops.backups.verify import verify
 
@@ -186,3 +188,68 @@ def test_the_longest_rule_keeps_everything(job):
     before = job.open().spans()
     job.prune("9999d,9999w,9999m,9999y")
     assert job.open().spans() == before
+
+
+def test_no_segment_is_deleted_while_one_of_several_is_lost(job, monkeypatch):
+    monkeypatch.setattr("raftstorage.ops.backups.compaction.MAX_MERGE_BYTES", 0)  # each run leaves a segment
+    job.store_document(b"first")
+    job.prune()
+    job.store_document(b"second")
+    job.age_files()
+    archive = job.open()
+    assert len(archive.manifest.parts) > 1
+    assert any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+    (job.location / archive.manifest.parts[0].name).unlink()
+    assert not any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+
+
+@pytest.mark.parametrize("error", [Unavailable, Missing])
+def test_cleanup_spares_the_segments_of_an_old_manifest_unless_it_is_lost(job, monkeypatch, error):
+    job.store_document(b"first")
+    job.age_files()
+    old = job.latest_manifest().name
+    job.prune()
+    archive, segments = job.open(), set(job.location.glob("segments/*"))
+    stream = DirectoryStore.stream
+
+    def failing_stream(store, name):
+        if name == old:
+            raise error(name)
+        return stream(store, name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectoryStore, "stream", failing_stream)
+        archive.clean_up()
+    assert (set(job.location.glob("segments/*")) == segments) == (error is Unavailable)
+    job.assert_complete()
+
+
+def test_a_run_does_not_publish_into_an_older_copy(job):
+    job.store_document(b"first")
+    running = job.open()
+    job.latest_manifest().unlink()
+    older = read_manifest(job.location)
+    with pytest.raises(BackupError, match="older copy"):
+        running.publish(lambda old: old)
+    assert read_manifest(job.location) == older
+
+
+@pytest.mark.parametrize("problem", ["another manifest", "another segment", "a newer release"])
+def test_prune_deletes_no_blob_if_it_cannot_tell_what_is_in_use(job, problem):
+    job.store_document(b"first")
+    archive = job.open()
+    if problem == "another manifest":
+        shutil.copy(max(job.location.glob("BACKUP-*")), job.latest_manifest())
+    elif problem == "another segment":
+        *others, last = archive.manifest.parts
+        renamed = replace(last, name=f"segments/{last.after.hex()}-00000000.zst")
+        shutil.copy(job.location / last.name, job.location / renamed.name)
+        archive.publish(lambda old: replace(old, parts=[*others, renamed]))
+    else:
+        with mock.patch.object(manifest_module, "FORMAT", 99):
+            archive.publish(lambda old: old)
+    job.age_files()
+    blobs = set(job.location.glob("blobs/*/*"))
+    with pytest.raises(BackupError, match=problem):
+        job.prune()
+    assert blobs and set(job.location.glob("blobs/*/*")) == blobs
