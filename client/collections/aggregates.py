@@ -37,7 +37,7 @@ class Groups:
         selection, by = self._run()
         counts = {
             ((*keys, entry[:2]), entry[2]): tally.counts[entry[:2]]
-            for (keys, _), tally in _accumulate(selection, by[:-1], by[-1], Tally).items()
+            for (keys, _), tally in _accumulate(selection, by[:-1], by[-1], Tally, keeps_index=True).items()
             for entry in tally.sorted_entries()
         }
         return label_groups(by, counts)
@@ -171,21 +171,23 @@ def find_distinct(selection: Selection, name: str) -> list[Any]:
 
 
 def _accumulate(
-    selection: Selection, by: Sequence[Column], column: Column, create: Callable[[], Result]
+    selection: Selection, by: Sequence[Column], column: Column, create: Callable[[], Result], *, keeps_index: bool
 ) -> dict[Group, Result]:
-    """Call `accumulate_groups`, or if `by` is empty, pass all entries to one accumulator."""
+    """Call `accumulate_groups`, or if `by` is empty, pass all entries to one accumulator.
+
+    In that case, `keeps_index` leaves the index in the object cache for the next query, as `Query.count` does.
+    """
     if by:
         return accumulate_groups(selection, by, column, create)
     result = create()
-    # Like a count, a plain sum leaves its index in the object cache for the next query.
-    for _, batch in selection.read([column], keeps_indexes=isinstance(result, Total)):
+    for _, batch in selection.read([column], keeps_indexes=keeps_index):
         result.add(batch)
     return {_ALL_MATCHES: result}
 
 
 def _find_distinct(selection: Selection, by: Sequence[Column], name: str) -> dict[Group, list[Any]]:
     column = Column(selection, name)
-    tallies = _accumulate(selection, by, column, Tally)
+    tallies = _accumulate(selection, by, column, Tally, keeps_index=False)
     values = iter(column.original_values([entry for each in tallies.values() for entry in each.sorted_entries()]))
     return {group: list(islice(values, len(tally.first))) for group, tally in tallies.items()}
 
@@ -196,7 +198,7 @@ def _add_up(
     column = Column(selection, name, is_single=True)
 
     def compute() -> dict[Group, Any]:
-        totals = _accumulate(selection, by, column, partial(Total, name))
+        totals = _accumulate(selection, by, column, partial(Total, name), keeps_index=True)
         value_type = declared_type(selection.scope.index_set, name)
         if value_type is None and (sample := next((each.sample for each in totals.values() if each.sample), None)):
             value_type = type(column.original_values([sample])[0])

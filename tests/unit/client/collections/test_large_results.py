@@ -78,6 +78,11 @@ def test_only_a_few_objects_are_loaded_at_a_time(connection, things, monkeypatch
     assert used._v_note == "kept"
 
 
+def test_a_count_by_one_attribute_keeps_its_index_cached(connection, things):
+    assert sum(things.find().group_by("group").count().values()) == MEMBERS
+    assert sum(type(obj).__name__ == "EntryLeaf" for _, obj in connection.cache.lru_items()) > 2
+
+
 def test_groups_unload_index_leaves(connection, things):
     assert things.find().group_by("tags").sum("group") == {None: 0, "a": 300, "b": 200}
     assert sum(type(obj).__name__ == "EntryLeaf" for _, obj in connection.cache.lru_items()) <= 2
