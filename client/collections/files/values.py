@@ -168,7 +168,7 @@ def empty_value(hint: Any) -> Any:
 def reference_type(hint: Any, target: Any) -> Any:
     """Return the type of an attribute that refers to instances of `target`, as all items of an untyped list do.
 
-    Raises TypeError for another untyped container, which would get keys in place of the objects.
+    Raises TypeError for another untyped container, which would get keys instead of the objects.
     """
     container, is_optional = split_optional(hint)
     cls, leaves = get_origin(container) or container, _leaf_types(container)

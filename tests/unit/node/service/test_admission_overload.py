@@ -103,7 +103,7 @@ async def test_ten_times_more_writes_than_the_log_drains() -> None:
         assert peaks["proposed bytes"] <= SMALL.new.bytes + 4096
         assert peaks["of one"] <= limits.calls.items and peaks["bytes of one"] <= limits.calls.bytes + 4096
         assert peaks["calls"] <= 10 * limits.calls.items
-        # How many sessions have a write pending at once depends on when their retries arrive.
+        # How many sessions have a write pending concurrently depends on when their retries arrive.
         assert peaks["writing"] >= peaks["proposed"] / limits.calls.items
         assert not env.service._admission.writing_sessions
     for session in env.service._sessions:
