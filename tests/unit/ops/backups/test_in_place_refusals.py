@@ -134,3 +134,35 @@ def test_an_outage_is_not_taken_for_a_backup_without_the_keep_garbage_mark(sourc
     archive.segment = Mock(side_effect=Unavailable("timed out"))
     with pytest.raises(Unavailable):
         has_backup_mark(archive)
+
+
+def test_a_restore_plans_only_after_garbage_collection(db, source, target, monkeypatch):
+    phases, real_read = ["marking", "marking", "collecting", "done"], target.read
+
+    def mock_read(*arguments, **options):
+        event = real_read(*arguments, **options)
+        if event.HasField("pack") and phases:
+            event.pack.phase = phases.pop(0)
+        return event
+
+    def plan(*arguments):
+        assert not phases
+        return RestorePlan(*arguments)
+
+    monkeypatch.setattr(in_place, "PACK_POLL_SECONDS", 0)
+    monkeypatch.setattr(in_place, "RestorePlan", plan)
+    monkeypatch.setattr(target, "read", mock_read)
+    restore_in_place([(source, target)])
+    assert read(db) == {"state": "saved"}
+
+
+def test_the_hold_waits_until_all_databases_are_drained_at_once(monkeypatch):
+    def mock_target(name, *states):
+        replies = [(pb.Event(writers_held={"is_drained": each}), None) for each in states]
+        return Mock(cluster_id=name, call_leader=Mock(side_effect=[*replies, None]))
+
+    monkeypatch.setattr(in_place, "DRAIN_POLL_SECONDS", 0)
+    targets = [mock_target("a", True, False, True), mock_target("b", False, True, True)]
+    with in_place._hold_writers(targets):
+        assert [each.call_leader.call_count for each in targets] == [3, 3]
+    assert [each.call_leader.call_count for each in targets] == [4, 4], "both holds must be released"

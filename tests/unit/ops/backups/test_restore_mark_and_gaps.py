@@ -16,6 +16,7 @@ from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
+from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.ops.backups.restore import run_test_restore
 from raftstorage.ops.backups.single import list_points
 from raftstorage.ops.backups.writer import back_up
@@ -160,3 +161,16 @@ def test_a_gap_survives_a_restore_and_the_next_backup(db, archive, target, tmp_p
     back_up(again := Archive(open_store(f"{tmp_path}/again")), target.cluster)
     with pytest.raises(NoSuchMoment):
         again.manifest.restore_chain(lost)
+
+
+def test_the_search_for_the_mark_skips_corrupt_segments_with_a_warning(db, archive, tmp_path, caplog):
+    gc_marker._mark_root(db.storage.cluster)
+    for _ in range(2):
+        change(db)
+        back_up(archive, db.storage.cluster)
+    archive.publish(lambda old: replace(old, keeps_garbage=None))  # as an older release wrote it
+    first, second = archive.manifest.parts
+    for part, is_found in (second, True), (first, False):
+        (tmp_path / "backup" / part.name).write_bytes(bytes(part.size))
+        assert has_backup_mark(Archive(archive.store)) is is_found
+        assert "keep-garbage mark" in caplog.messages[-1] and part.name in caplog.messages[-1]

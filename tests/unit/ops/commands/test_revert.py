@@ -51,3 +51,28 @@ def test_a_target_that_cannot_be_put_back_changes_nothing(db, db_address):
     ]:
         assert message in run("revert", path, "--at", at, "--database", db_address, status=status)
     assert db.storage.cluster.read_point() == before
+
+
+def test_a_path_through_a_missing_class_is_refused(db, db_address, monkeypatch):
+    write(db, folder=Folder(page=PersistentMapping(text="good")))
+    at = db.storage.lastTransaction().hex()
+    db.run(lambda connection: connection.root["folder"]["page"].update(text="bad"))
+    before = db.storage.lastTransaction()
+    monkeypatch.delitem(globals(), "Folder")
+    output = run("revert", "folder.page", "--at", at, "--database", db_address, status=1)
+    assert "Folder cannot be imported" in output
+    assert db.storage.cluster.read_point() == before
+
+
+def test_a_backup_without_epochs_or_common_revisions_is_refused(db, db_address, tmp_path, monkeypatch):
+    with open_database(other_address := f"embedded:{tmp_path}/other") as other:
+        write(other, page=Folder(text="foreign"))
+        at = other.storage.lastTransaction().hex()
+        run("backup", backup := tmp_path / "backup", "--from", other_address)
+    write(db, page=Folder(text="own"))
+    before = db.storage.lastTransaction()
+    # Mock a backup of an older release, which has no epochs that show where its transactions were committed.
+    monkeypatch.setattr("raftstorage.ops.backups.revert_source.was_committed_separately", lambda *_: False)
+    output = run("revert", "page", "--at", at, "--backup", backup, "--database", db_address, status=1)
+    assert "backup of another database" in output
+    assert db.storage.cluster.read_point() == before

@@ -1,4 +1,4 @@
-"""`promote --all` when one database is fenced for a third site, or has lost its timeline id."""
+"""`promote --all` when one database is fenced for a third site, has lost its timeline id, or has no replica."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import os
 from contextlib import ExitStack
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.cluster.admin import get_site_role, set_site_role
+from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.commands.sites import _promote_database
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import CommandError
@@ -45,7 +47,7 @@ def sites(tmp_path):
             promotion = ClusterPromotion(clusters, south.addresses, "", None, SECONDS)
             return promotion.run(partial(_promote_database, **options), **options)
 
-        yield SimpleNamespace(old=old, new=new, fence=fence, promote=promote)
+        yield SimpleNamespace(north=north, old=old, new=new, fence=fence, promote=promote)
 
 
 @pytest.mark.parametrize(("force", "promoted"), [(False, {"1", "b"}), (True, set(NAMES))])
@@ -72,3 +74,27 @@ def test_a_replica_is_paired_by_an_epoch(sites):
     # A mock of a primary that was recovered from a volume older than the timeline id that the replica knows.
     set_site_role(new, pb.Stand(follow=pb.Follow(following=os.urandom(16), site=old.location, history="lost")))
     assert set(sites.promote(force=False)["databases"]) == set(NAMES)
+
+
+def assert_refused(sites, message):
+    with pytest.raises(CommandError, match=f"{message}.*Nothing was fenced"):
+        sites.promote(force=False)
+    assert not any(get_site_role(sites.old[name]).stopped for name in ("1", "a"))
+    assert get_site_role(sites.new["1"]).following
+
+
+def test_a_database_without_a_replica_of_its_name_blocks_the_switchover(sites):
+    sites.north.catalog.rename("b", "renamed")
+    assert_refused(sites, "renamed is named b here")
+    sites.north.catalog.rename("renamed", "b")
+    sites.north.catalog.create(["late"])
+    assert_refused(sites, "late is not replicated here. Run")
+
+
+def test_a_database_that_accepts_writes_at_both_sites_blocks_the_switchover(sites):
+    old, new = sites.old["a"], sites.new["a"]
+    follower = Replicator(old, new, old.location)
+    follower.begin()
+    follower.catch_up()
+    _promote_database(new, "", Mock(side_effect=ClientDisconnected("unreachable")), force=True, gone=True)
+    assert_refused(sites, "accepts writes at both sites. Back up both")

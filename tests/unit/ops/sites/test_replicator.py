@@ -15,6 +15,7 @@ from raftstorage.client.storage import transaction_reader
 from raftstorage.client.storage.tpc import NEW_ROOT
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, TransactionReader
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
+from raftstorage.proto import SOURCE_SWITCH_LEVEL
 from raftstorage.proto.epochs import Ancestry
 from raftstorage.proto.tids import Z64, next_tid, tid_to_seconds
 from ZODB.utils import z64
@@ -196,3 +197,39 @@ def test_nothing_is_copied_from_a_source_that_was_rolled_back_since_its_check(op
     with pytest.raises(SiteRoleRefused, match="rolled back"):
         follower.catch_up()
     assert secondary.read_point() == Z64
+
+
+def test_no_pack_is_applied_from_a_source_that_was_rolled_back_during_a_batch(opened, storage, tmp_path):
+    follower = Replicator(opened("site"), opened("here"), "there:1")
+    first = commit(storage, {z64: (z64, b"root")})
+    commit(storage, {z64: (first, b"later")})
+    follower.begin()
+    follower.catch_up()
+    before, source = records(tmp_path / "here"), follower._source
+    # Mock a batch that begins before the rollback, and ends with a pack from after the rollback.
+    source.read_point = Mock(return_value=source.read_point(refresh=False))
+    source.read_position = Mock(return_value=source.read_position().at(first).begin_epoch(b"rollback"))
+    storage.pack(None, None, gc=False)
+    with pytest.raises(SiteRoleRefused, match="while it was being read"):
+        follower.catch_up()
+    assert records(tmp_path / "here") == before != records(tmp_path / "site")
+
+
+def test_a_switch_needs_a_current_source_and_upgraded_nodes(opened, storage, monkeypatch):
+    here, relay = opened("here"), opened("relay")
+    to_here, to_relay = (Replicator(opened("site"), each, "there:1") for each in (here, relay))
+    last = z64
+    for follower in to_relay, to_here:
+        last = commit(storage, {z64: (last, b"root")})
+        follower.begin()
+        follower.catch_up()
+    role, switch = get_site_role(here), Replicator(relay, here, "relay:1")
+    with pytest.raises(SiteRoleRefused, match="lags behind this cluster"):
+        switch.begin()
+    to_relay.catch_up()
+    with monkeypatch.context() as patch, pytest.raises(SiteRoleRefused, match="Upgrade all of its nodes"):
+        patch.setattr(here, "supports_level", Mock(side_effect=lambda level: level != SOURCE_SWITCH_LEVEL))
+        switch.begin()
+    assert (get_site_role(here), here.read_point()) == (role, last)
+    switch.begin()
+    assert get_site_role(here).site == "relay:1"

@@ -427,3 +427,18 @@ def test_an_export_is_complete_if_a_pack_removes_the_state_that_it_started_with(
     with exported.transaction() as connection:
         assert connection.root()["changed"]["value"] == 2
     exported.close()
+
+
+def test_a_source_that_repeats_a_tid_is_refused(tmp_path, db_address, stored, monkeypatch):
+    path, transactions = make_datafs(tmp_path / "Data.fs"), FileEndpoint.transactions
+
+    def mock_transactions(*arguments, **options):
+        for each in transactions(*arguments, **options):
+            yield from (each, each)
+
+    with monkeypatch.context() as patch, pytest.raises(CommandError, match="is out of order"):
+        patch.setattr(FileEndpoint, "transactions", mock_transactions)
+        run_import(path, db_address)
+    assert stored() in ([], content_of(path)[:1])
+    run_import(path, db_address)
+    assert stored() == content_of(path)

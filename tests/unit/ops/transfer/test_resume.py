@@ -279,3 +279,17 @@ def test_an_export_is_not_incremental_because_both_sides_were_packed(tmp_path, d
         admin.pack(db.storage.cluster, last, True)
     with pytest.raises(CommandError, match="refers to it"):
         run_export(uri, db_address)
+
+
+def test_an_export_is_compared_in_full_after_the_source_has_lost_a_pack(tmp_path, db_address, full_comparisons):
+    with opened(db_address) as db:
+        count(db, "abb")
+    shutil.copytree(tmp_path / "database", tmp_path / "older")
+    with opened(db_address) as db:
+        db.pack()
+    run_export(file := tmp_path / "Data.fs", db_address)
+    with opened(older := f"embedded:{tmp_path}/older") as db:
+        count(db, "a")
+    before = file.read_bytes()
+    assert run_export(file, older).copied.transactions == 1
+    assert len(full_comparisons) == 1 and file.read_bytes().startswith(before)
