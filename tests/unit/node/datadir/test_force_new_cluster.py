@@ -297,3 +297,11 @@ def test_files_recovered_by_root_belong_to_the_directory_owner(tmp_path: Path) -
     os.chown(wrong, 65534, 65534)
     assert main(["recover", "--dir", str(wrong), "--yes"]) == 5
     assert (wrong / "roots").stat().st_uid == 0
+
+
+def test_a_malformed_command_does_not_hide_the_commits_around_it(tmp_path: Path) -> None:
+    path = stopped(tmp_path / "node", [*log_of(VOTERS, 3), Entry(2, 4, EntryKind.COMMAND, b"\xff"), commit(5)])
+    with open_for_recovery(path) as recovery:
+        assert recovery.stopped.last_tid == p64(5)
+        recovery.recover()
+    assert transactions(path) == [1, 3, 5]

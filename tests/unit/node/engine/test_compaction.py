@@ -9,15 +9,23 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.datadir.disk_space import default_reserve
 from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.compaction import KeyRange, Table, reclaim_space, space_needed, split_range
+from raftstorage.node.engine.compaction import (
+    BLOB_GC_CUTOFF_OPTION,
+    KeyRange,
+    Table,
+    reclaim_space,
+    space_needed,
+    split_range,
+)
 from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.reclaim import MAX_WASTED_BYTES
 from raftstorage.node.engine.rocksdb import table_bytes
-from raftstorage.node.engine.types import OperationInterrupted
+from raftstorage.node.engine.types import EngineError, OperationInterrupted
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
@@ -204,3 +212,40 @@ def test_space_needed_for_a_compaction() -> None:
 @pytest.mark.parametrize("disk", [GIB, 4 * GIB, 20 * GIB, 100 * GIB, 10_000 * GIB])
 def test_a_compaction_fits_into_the_reserve(disk: int) -> None:
     assert 8 * table_bytes(disk) <= default_reserve(disk)
+
+
+# ---- failed steps ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("free", "missing", "cutoffs"), [(20, 1, []), (30, 6, ["0.375", "0.0"])])
+def test_no_blob_is_relocated_without_free_space(tmp_path, leave, free, missing, cutoffs):
+    """A step needs 10 MiB for a blob file, 10 MiB for a table and 1 MiB more, within half of the free space."""
+    names = ("level", "size", "start_key", "end_key", "num_entries", "num_deletions")
+    stats = {"live-blob-file-size": 40 * MIB, "live-blob-file-garbage-size": 20 * MIB, "num-blob-files": 4}
+    database = Mock(
+        live_files=lambda: [dict(zip(names, table(1, 1, 9), strict=True))],
+        property_int_value=lambda name: stats[name.removeprefix("rocksdb.")],
+    )
+    leave(free * MIB)
+    ranges = (p64(0), p64(5)), (p64(6), p64(9))
+    assert list(reclaim_space(database, tmp_path, GIB, [], ranges)) == [missing * MIB]
+    database.compact_range.assert_not_called()
+    assert [each.args[0][BLOB_GC_CUTOFF_OPTION] for each in database.set_options.call_args_list] == cutoffs
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_failed_step_is_an_interruption_only_if_the_store_was_replaced(engine, monkeypatch, is_replaced):
+    def mock_steps(emptied):
+        yield 0
+        if is_replaced:
+            engine.replace_store(MemoryStore()).close()
+        raise EngineError("cannot compact")
+
+    for tid in (1, 2):
+        write(engine, tid, range(3), 100)
+    pack(engine)
+    monkeypatch.setattr(engine.databases.shared.store, "reclaim_space", mock_steps)
+    with pytest.raises((EngineError, OperationInterrupted)) as caught:
+        list(engine.reclaim_space())
+    assert caught.type is (OperationInterrupted if is_replaced else EngineError)
+    assert engine.databases.reclaimer.has_reclaimable_space is not is_replaced

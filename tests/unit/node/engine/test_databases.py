@@ -22,6 +22,7 @@ from raftstorage.proto.oids import NAMED_OID_LIMIT
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
 from tests.unit.node.engine.commands import allocate, change, p64
+from tests.unit.node.engine.tier_commands import tier_command
 
 RETENTION = 4
 MIB = 1 << 20
@@ -208,3 +209,31 @@ def test_idle_databases_need_little_memory_and_no_threads(databases: Databases) 
     finally:
         tracemalloc.stop()
     assert len(databases.engines) == 103 and used < MIB and threading.active_count() <= threads
+
+
+def test_a_named_database_cannot_move_or_halt_the_blob_tier(databases):
+    apply(databases, tier_command(begin="store"))
+    commands = [tier_command(2, begin="elsewhere"), tier_command(report=pb.OffloaderReport(halted=True))]
+    for outcome in apply(databases, *to(1, commands)):
+        assert "only the default database" in outcome.rejection
+    tier = databases.default.tier.cluster_state
+    assert (tier.epoch, tier.location, tier.halted) == (1, "store", False)
+
+
+def test_a_joint_commit_is_a_duplicate_even_where_its_id_has_expired(databases):
+    ids = {1: b"a" * 16, 2: b"b" * 16}
+
+    def commit_jointly(tid):
+        command, body = pb.Command(), change(1).SerializeToString()
+        for number, transaction_id in ids.items():
+            part = pb.CommitCommand(transaction_id=transaction_id, tid=p64(tid), transaction=body)
+            command.joint.participants.add(database=number, commit=part)
+        return apply(databases, command.SerializeToString())[0].participants
+
+    commit_jointly(10)
+    for tid in range(11, 12 + RETENTION):
+        apply(databases, *to(1, commit(tid, change(tid))))
+    assert databases.engines[1].commits.find_duplicate(0, pb.CommitCommand(transaction_id=ids[1])) is None
+    results = {number: (each.transaction_id, each.tid, each.is_duplicate) for number, each in commit_jointly(99)}
+    assert results == {number: (ids[number], p64(10), True) for number in ids}
+    assert [databases.engines[number].reader.current_serial(p64(1)) for number in ids] == [p64(10)] * 2

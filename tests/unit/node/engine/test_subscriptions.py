@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
 from tests.support.engines import MemoryEngine, RocksEngine
+from tests.unit.node.engine.catalog_commands import enable_databases
 from tests.unit.node.engine.commands import change, feed, in_fragments
 
 HOUR = 3600.0
@@ -90,3 +92,18 @@ def test_pack_of_an_empty_database_is_not_deferred() -> None:
     pack = pb.PackCommand(pack_id=b"1" * 16, tid=b"\x7f" * 8, collect=True, since=1)
     feed(engine, pb.Command(pack=pack).SerializeToString())
     assert engine.subscriptions.waiting_pack is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "rejection"),
+    [({"name": "other", "missing": True}, "no subscription named"), ({"name": "copy"}, "unknown subscription")],
+)
+def test_a_rejected_request_changes_no_subscription(fields, rejection):
+    site = Site()
+    enable_databases(site.engine.databases)
+    site.subscribe(1, site.commit(0))
+    before = list(site.engine.state.store.scan("packing", b""))
+    (outcome,) = feed(site.engine, pb.Command(subscribe={"subscribe": fields, "stamp": 5}).SerializeToString())
+    assert rejection in outcome.rejection
+    assert list(site.engine.subscriptions.by_name) == ["copy"]
+    assert list(site.engine.state.store.scan("packing", b"")) == before

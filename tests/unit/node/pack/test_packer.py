@@ -7,7 +7,9 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
+from tests.unit.node.engine.catalog_commands import enable_databases
 from tests.unit.node.engine.commands import p64
+from tests.unit.node.engine.site_commands import TAKEOVER
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 
 
@@ -133,3 +135,14 @@ def test_pending_requests_fail_when_leadership_is_lost(node: Node) -> None:
     node.leads = False
     refused = node.pack()
     assert refused is not None and refused.failure.reason == pb.NOT_LEADER
+
+
+def test_pack_that_a_fence_overtakes_fails_and_removes_nothing(node: Node) -> None:
+    enable_databases(node.engine.databases)
+    node.write({0: [], 1: []})
+    fence = pb.Stand(stop=pb.Stop(takeover=TAKEOVER, site="new:1"))
+    node.propose(pb.Command(stand=pb.StandCommand(stand=fence, stamp=7)).SerializeToString())
+    assert node.pack() is None
+    node.finish()
+    assert [each.failure.reason for each in node.replies] == [pb.READ_ONLY]
+    assert node.objects() == {0, 1} and not node.packer.is_busy

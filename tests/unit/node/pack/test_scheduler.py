@@ -16,6 +16,7 @@ from raftstorage.node.pack.scheduler import (
     BUSY_SLICE_SECONDS,
     BUSY_WINDOW_SECONDS,
     PAUSE_FACTOR,
+    RETRY_SECONDS,
     SLICE_SECONDS,
     PackScheduler,
 )
@@ -32,6 +33,7 @@ class Loop:
         self.callback: Callable[[], None] = lambda: None
         self.others = 7  # The number of client requests.
         self.is_contended = False
+        self.driver: Any = None
 
     def time(self) -> float:
         return self.now
@@ -78,6 +80,7 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
         driver, lambda: 0, lambda: 0.0, contextlib.nullcontext, lambda: loop.others, lambda: work.clock,
         is_gil_contended=lambda: loop.is_contended,
     )  # fmt: skip
+    loop.driver = driver
     packs._on_applied([])
     return loop
 
@@ -102,3 +105,12 @@ def test_pack_pauses_while_the_application_needs_the_gil(loop: Loop) -> None:
     assert loop.turn() == pytest.approx(PAUSE_FACTOR * BUSY_SLICE_SECONDS, rel=0.3)
     loop.is_contended = False
     assert loop.turn() == 0.0
+
+
+def test_pack_waits_while_the_database_must_not_be_written(loop: Loop) -> None:
+    loop.driver.may_write, due = False, loop.due
+    assert loop.turn() == pytest.approx(RETRY_SECONDS)
+    assert loop.now == due, "no step must run"
+    loop.driver.may_write, due = True, loop.due
+    loop.turn()
+    assert loop.now > due

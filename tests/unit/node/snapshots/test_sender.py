@@ -6,6 +6,7 @@ import asyncio
 import errno
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest import mock
 
 import google_crc32c
 import pytest
@@ -298,3 +299,21 @@ def test_rate_limit_applies_to_all_receivers_combined(tmp_path: Path) -> None:
 def test_invalid_options_are_rejected(options: dict[str, int]) -> None:
     with pytest.raises(ValueError):
         ServeOptions(**options)
+
+
+def test_failed_removal_neither_hides_the_error_nor_stops_the_store(tmp_path, caplog):
+    async def work(node: ServingNode) -> None:
+        before = {path.name: path.read_bytes() for path in node.database.iterdir()}
+        node.files.error = errno.EIO
+        with (
+            mock.patch("raftstorage.node.snapshots.sender.remove_tree", side_effect=PermissionError),
+            pytest.raises(SnapshotError, match="Input/output"),
+        ):
+            await node.take()
+        (left,) = node.directories()
+        assert f"{left}, so it will be removed at the next startup" in caplog.text
+        node.files.error = 0
+        manifest, contents = await node.take()
+        assert manifest.snapshot_id != left and contents == before
+
+    served(tmp_path, work)
