@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from raftstorage.client.blobs import BlobDirectory
@@ -228,3 +229,25 @@ def test_locking_is_retried_if_the_lock_file_was_deleted_meanwhile(
     assert len(calls) == 2
     assert FileLock.try_acquire(path) is None
     lock.release()
+
+
+def test_cleanup_continues_after_another_process_has_removed_an_entry(tmp_path):
+    for name in ("old", "recent"):
+        (tmp_path / name).write_bytes(b"x")
+    with (
+        mock.patch.object(Path, "iterdir", return_value=[tmp_path / name for name in ("gone", "old", "recent")]),
+        mock.patch("raftstorage.client.blobs.staging._is_unchanged_since", side_effect=[True, True, False]),
+    ):
+        remove_abandoned(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["recent"]
+
+
+def test_cleanup_does_not_hide_a_disk_error(tmp_path):
+    (tmp_path / "folder").mkdir()
+    (file := tmp_path / "folder" / "inside").write_bytes(b"x")
+    with (
+        mock.patch("os.unlink", side_effect=OSError(errno.EIO, "disk failure")),
+        pytest.raises(OSError, match="disk failure"),
+    ):
+        remove_abandoned(tmp_path, time.time() + ABANDONED_AFTER_SECONDS + 60)
+    assert file.read_bytes() == b"x"

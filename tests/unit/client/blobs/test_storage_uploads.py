@@ -14,6 +14,7 @@ from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.storage.errors import (
     ClientDisconnected,
     CommitOutcomeUnknown,
+    RecordTooLarge,
     StorageFull,
     UploadExpired,
 )
@@ -354,3 +355,15 @@ def test_store_blob_rejects_another_transaction_or_a_version(storage: ClientStor
     with pytest.raises(E.Unsupported):
         storage.storeBlob(OID, z64, RECORD, os.fspath(source), "a version", transaction)
     assert source.exists()
+
+
+def test_a_refused_record_discards_its_file_and_keeps_the_earlier_blob(storage, source, home, cluster):
+    transaction = begin(storage, source, b"first", OID)
+    staged, too_large = stray_files(home), bytes(storage.cluster.limits.max_record_bytes + 1)
+    source.write_bytes(b"second")
+    with pytest.raises(RecordTooLarge):
+        storage.storeBlob(OID, z64, too_large, os.fspath(source), "", transaction)
+    assert stray_files(home) == staged
+    storage.tpc_vote(transaction)
+    tid = storage.tpc_finish(transaction)
+    assert cluster.blobs == {(OID, tid): b"first"}

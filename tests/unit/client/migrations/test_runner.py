@@ -34,6 +34,7 @@ from relstorage.storage import RelStorage
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
+from ZODB.POSException import ReadConflictError
 
 MANY = 500
 PRICES = [float(n + 1) for n in range(MANY)]
@@ -491,3 +492,40 @@ def test_a_failed_batch_does_not_repeat_or_skip_objects(db: Database, monkeypatc
             migrate(db, steps)
     migrate(db, steps)
     assert not errors and prices(db) == DOUBLED
+
+
+def test_a_dry_run_skips_an_object_that_is_newer_than_its_snapshot(db, monkeypatch):
+    iter_records = runner.iter_records
+
+    def add_and_scan(*arguments):
+        with db.transaction() as connection:
+            connection.root["cars"][MANY] = Car(0.5)
+        return iter_records(*arguments)
+
+    monkeypatch.setattr(runner, "iter_records", add_and_scan)
+    assert [each.objects for each in migrate(db, doubling(), dry_run=True)] == [MANY]
+    assert prices(db) == [*PRICES, 0.5]
+
+
+def test_an_object_is_not_skipped_after_a_read_conflict(db, monkeypatch):
+    conflicting = {db.run(lambda connection: connection.root["cars"][3]._p_oid)}
+    migrate_object = runner._StepRunner._migrate_object
+
+    def conflict_once(self, connection, oid):
+        if oid in conflicting:
+            conflicting.remove(oid)
+            connection = mock.Mock(load=mock.Mock(side_effect=ReadConflictError(oid=oid)))
+        return migrate_object(self, connection, oid)
+
+    monkeypatch.setattr(runner._StepRunner, "_migrate_object", conflict_once)
+    migrate(db, doubling())
+    assert not conflicting and prices(db) == DOUBLED
+
+
+def test_a_scan_ends_if_the_creation_of_the_last_object_was_undone(tmp_path):
+    with open_database(FileStorage(f"{tmp_path}/Data.fs")) as db:
+        for name in ("kept", "undone"):
+            with db.transaction() as connection:
+                connection.root[name] = Car()
+        db.undo(db.undo_log()[0].tid)
+        assert [int.from_bytes(oid) for oid, _ in runner.iter_records(db.storage, bytes(8))] == [0, 1]

@@ -12,7 +12,7 @@ import pytest
 from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.wref import WeakRef
-from raftstorage.client import Steps, migrate
+from raftstorage.client import StepFailed, Steps, migrate, step_states
 from raftstorage.client import open as open_database
 
 CLASSES = """
@@ -176,3 +176,18 @@ def test_objects_of_a_missing_class_are_reported_and_left_unchanged(db_address, 
     with open_database(db_address) as db:
         migrate(db, steps)
     assert not visited and "cannot be imported: old_garage.Car" in caplog.text
+
+
+def test_a_record_that_the_new_class_cannot_load_is_kept_and_fails_the_step(modules):
+    old, new = modules
+    new.Colour = new.enum.Enum("Colour", {"BLUE": 2})
+    steps = Steps()
+    steps.renamed(1, {"old_garage": "new_garage"})
+    with open_database("memory:") as db:
+        with db.transaction() as connection:
+            car = connection.root["car"] = old.Car("red", old.Colour.RED)
+        before = db.storage.load(car._p_oid)
+        with pytest.raises(StepFailed, match=f"{car._p_oid.hex()}: cannot rewrite a record"):
+            migrate(db, steps)
+        assert db.storage.load(car._p_oid) == before
+        assert not step_states(db, steps)[0].done

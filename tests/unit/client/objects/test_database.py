@@ -8,6 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import pytest
 import transaction
@@ -22,8 +23,15 @@ from raftstorage.client.objects.error_context import CannotBeStored
 from transaction.interfaces import DoomedTransaction, NoTransaction
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
-from ZODB.POSException import ConnectionStateError, InvalidObjectReference, ReadOnlyHistoryError, StateLoadError
+from ZODB.POSException import (
+    ConnectionStateError,
+    InvalidObjectReference,
+    ReadConflictError,
+    ReadOnlyHistoryError,
+    StateLoadError,
+)
 from ZODB.tests.util import P
+from ZODB.utils import z64
 
 from tests.unit.client.objects.sample_classes import (
     CallsWhenStored,
@@ -619,3 +627,24 @@ def test_savepoint_of_the_thread_transaction_is_rejected_within_a_block(db: Any)
         transaction.savepoint()
         assert list(connection.root) == ["first", "second", "third", "fourth"]
     transaction.abort()
+
+
+@pytest.mark.parametrize("error", [ReadConflictError, POSKeyError, ConflictError])
+def test_opening_gives_up_and_keeps_a_root_that_it_cannot_read(error):
+    """The mock storage hides its root, and its conflicts show no removal that a new root could replace."""
+    storage = MappingStorage()
+    with open_database(storage).transaction() as connection:
+        connection.root["kept"] = True
+    before = storage.load(z64)
+    load_error = ReadConflictError() if error is ReadConflictError else POSKeyError(z64)
+    conflict = ConflictError(oid=z64, serials=(z64, z64) if error is ConflictError else None)
+    with (
+        mock.patch.object(storage, "loadBefore", side_effect=load_error),
+        mock.patch.object(storage, "store", side_effect=[conflict]) as store,
+        mock.patch.object(storage, "close"),
+        mock.patch("raftstorage.client.objects.database.RetryPolicy.next_delay", side_effect=[0, None]),
+        pytest.raises(error),
+    ):
+        open_database(storage)
+    assert store.call_count == (error is not ReadConflictError)
+    assert storage.load(z64) == before
