@@ -36,17 +36,23 @@ def _iter_with_iternext(storage: Any, start: bytes) -> Iterator[tuple[bytes, byt
     if start != Z64:
         next_oid = start
         warnings.filterwarnings("ignore", "There is no defined value for the .next.", module="relstorage")
+    has_next = False  # whether the storage has announced another record
     while True:
         try:
             oid, _, data, next_oid = storage.record_iternext(next_oid)
         # FileStorage raises this for an object whose creation was undone
         except POSException.POSKeyError as error:
-            next_oid = next_tid(error.args[0])
+            next_oid, has_next = next_tid(error.args[0]), False
             continue
-        except (ValueError, StopIteration):  # there are no more records
+        except StopIteration:
+            return
+        except ValueError as error:
+            # A plain ValueError marks the end, but a wrapper that cannot decode a record may raise one too.
+            if has_next or type(error) is not ValueError:
+                raise
             return
         yield oid, data
-        if next_oid is None:
+        if not (has_next := next_oid is not None):
             return
 
 
