@@ -310,6 +310,10 @@ class Archive:
             try:
                 found = _read_manifest(file.name, self.store)
             except Missing:  # deleted since the listing, so newer manifests exist
+                if corrupt is None:
+                    raise Unavailable(
+                        f"cannot read {self.store.name}/{file.name}: it was deleted after it was listed. Try again"
+                    ) from None
                 continue
             except CorruptManifest as error:
                 if not self._skip_corrupt:

@@ -50,6 +50,8 @@ def test_a_reload_does_not_go_back_if_the_manifest_is_deleted_after_the_listing(
     known, listings, list_manifests = archive.manifest, [list(archive._manifests())], archive._manifests
     min((tmp_path / "backup").glob("BACKUP-*")).unlink()
     monkeypatch.setattr(archive, "_manifests", lambda: listings.pop() if listings else list_manifests())
+    with pytest.raises(Unavailable, match="deleted after it was listed"):
+        archive.read_latest_manifest()
     with pytest.raises(BackupError, match="older copy"):
         archive.reload()
     assert archive.manifest == known
