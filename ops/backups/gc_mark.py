@@ -27,5 +27,6 @@ def has_backup_mark(archive: Archive) -> bool:
         except Unavailable:
             raise
         except BackupError as error:  # a restore to an earlier time may not need this segment
-            log.warning("cannot look for the keep-garbage mark in a segment: %s", error)
+            log.warning("cannot read the keep-garbage mark, so it is assumed to be set: %s", error)
+            return True
     return False

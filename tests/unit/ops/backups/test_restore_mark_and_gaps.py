@@ -163,14 +163,13 @@ def test_a_gap_survives_a_restore_and_the_next_backup(db, archive, target, tmp_p
         again.manifest.restore_chain(lost)
 
 
-def test_the_search_for_the_mark_skips_corrupt_segments_with_a_warning(db, archive, tmp_path, caplog):
-    gc_marker._mark_root(db.storage.cluster)
+def test_a_mark_that_cannot_be_read_is_assumed_to_be_set(db, archive, tmp_path, caplog):
     for _ in range(2):
         change(db)
         back_up(archive, db.storage.cluster)
     archive.publish(lambda old: replace(old, keeps_garbage=None))  # as an older release wrote it
-    first, second = archive.manifest.parts
-    for part, is_found in (second, True), (first, False):
-        (tmp_path / "backup" / part.name).write_bytes(bytes(part.size))
-        assert has_backup_mark(Archive(archive.store)) is is_found
-        assert "keep-garbage mark" in caplog.messages[-1] and part.name in caplog.messages[-1]
+    assert not has_backup_mark(archive)
+    part = archive.manifest.parts[-1]
+    (tmp_path / "backup" / part.name).write_bytes(bytes(part.size))
+    assert has_backup_mark(Archive(archive.store))
+    assert "keep-garbage mark" in caplog.messages[-1] and part.name in caplog.messages[-1]
