@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import sys
 import threading
-import time
 from asyncio import events
 from pathlib import Path
 
@@ -13,49 +13,48 @@ from tests.unit.node.snapshots.rpc import UNLIMITED, RecordingFiles, receiving, 
 from tests.unit.node.snapshots.sources import run
 
 
-class StallMeter:
-    """Measures how long single callbacks block the loop, in wall time and in CPU time of the loop's thread."""
+def count_calls_per_callback(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that receives the number of function calls in each callback of this thread's event loop."""
+    counts: list[int] = []
+    original, thread = events.Handle._run, threading.get_ident()
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.clock = self.processor = 0.0
-        original = events.Handle._run
+    def count(frame: object, event: str, argument: object) -> None:
+        counts[-1] += event in ("call", "c_call")
 
-        def measured(handle: events.Handle) -> None:
-            clock, processor = time.perf_counter(), time.thread_time()
+    def run_counted(handle: events.Handle) -> None:
+        previous = sys.getprofile()
+        if threading.get_ident() == thread:
+            counts.append(0)
+            sys.setprofile(count)
+        try:
             original(handle)
-            self.processor = max(self.processor, time.thread_time() - processor)
-            self.clock = max(self.clock, time.perf_counter() - clock)
+        finally:
+            sys.setprofile(previous)
 
-        monkeypatch.setattr(events.Handle, "_run", measured)
+    monkeypatch.setattr(events.Handle, "_run", run_counted)
+    return counts
 
 
 def test_neither_side_stalls_the_loop(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transfer 300 MB through one loop that both sends and receives.
 
-    The limit is a multiple of the cost of one chunk, and is in CPU time, which other load on the machine does not
-    affect. Blocking on the disk is detected by the thread that it happens in.
+    The limit is a multiple of the work for one chunk. Work is counted in function calls, because a virtual machine
+    can report its own pauses as CPU time. Blocking on the disk is detected by the thread that it happens in.
     """
     size = 300 * 1_000_000
 
     async def work() -> None:
         database = write_files(disk_directory / "db", 5, size // 5)
-        loop_thread = threading.get_ident()
         mine = RecordingFiles()
         chunks = size / UNLIMITED.chunk_bytes
         async with (
             serving(disk_directory, database) as server,
             receiving(disk_directory / "n2", files=mine) as fetching,
         ):
-            holds = StallMeter(monkeypatch)
-            begin, processor = time.perf_counter(), time.thread_time()
+            counts = count_calls_per_callback(monkeypatch)
             fetched = await fetching.fetch(server.source)
-            seconds, used = time.perf_counter() - begin, time.thread_time() - processor
-            print(
-                f"{size / seconds / 1e6:.0f} MB/s; the longest hold of the loop {holds.clock * 1000:.1f} ms, "
-                f"{holds.processor * 1000:.2f} ms of processor time; a chunk costs {used / chunks * 1000:.2f} ms"
-            )
-            assert loop_thread not in mine.threads | server.files.threads
+            assert max(counts) < 20 * sum(counts) / chunks
+            assert threading.get_ident() not in mine.threads | server.files.threads
         assert sum(path.stat().st_size for path in fetched.path.iterdir()) == size
-        assert holds.processor < 20 * used / chunks + 0.005
 
     run(work())
