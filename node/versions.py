@@ -43,7 +43,8 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #:   11: a secondary site can switch to another source site
 #:   12: named databases; offloaded blobs; blob chunks of up to 1 MiB; the last of merged packs decides on GC
 #:   13: epoch history; the keep-garbage mark; restores in place; quotas
-FEATURE_LEVEL = 13
+#:   14: a database records that it is being filled
+FEATURE_LEVEL = 14
 #: Lowest cluster feature level that this release supports. 0 is a cluster from before feature levels existed.
 OLDEST_LEVEL = 0
 
@@ -60,7 +61,7 @@ class DiskFormat(NamedTuple):
 DISK = {
     "directory": DiskFormat(reads=(1, 2), writes=2),
     "log": DiskFormat(reads=(1, 2), writes=2),
-    "database": DiskFormat(reads=(1, 2, 3, 4, 5, 6, 7, 8), writes=8),
+    "database": DiskFormat(reads=(1, 2, 3, 4, 5, 6, 7, 8, 9), writes=9),
 }
 
 

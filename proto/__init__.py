@@ -68,6 +68,8 @@ KEEP_GARBAGE_LEVEL = 13
 QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
 #: From this feature level on, the log records the schedule of the upkeep jobs.
 UPKEEP_LEVEL = 13
+#: From this feature level on, a database records that an import, a restore or a copy is filling it.
+FILLING_LEVEL = 14
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

@@ -66,8 +66,10 @@ COPIED_CHUNKS_FORMAT, LINKED_CHUNKS_FORMAT, BLOB_FILES_FORMAT, DATABASES_FORMAT 
 OFFLOADED_FORMAT = 7
 #: The format from the first state of feature level 13 on, such as an epoch history or a keep-garbage mark.
 EPOCHS_FORMAT = 8
+#: The format from the first state of feature level 14 on, such as the record that a database is being filled.
+FILLING_FORMAT = 9
 #: The latest format.
-FORMAT = EPOCHS_FORMAT
+FORMAT = FILLING_FORMAT
 #: Record data larger than this is stored separately, in chunks of CHUNK_BYTES. Lookups of serials, sizes and
 #: histories then read only small values.
 MAX_INLINE_BYTES = 16 << 10

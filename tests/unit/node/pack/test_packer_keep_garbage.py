@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from raftstorage.node.engine.schema import FORMAT
+from raftstorage.node.engine.schema import EPOCHS_FORMAT
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL
@@ -56,7 +56,7 @@ def test_only_an_explicit_request_collects_despite_the_mark(when, is_explicit):
     node.finish()
     node.engine.reload()
     assert node.objects() == {0} and node.engine.packs.keeps_garbage
-    assert node.engine.state.shared.format == FORMAT
+    assert node.engine.state.shared.format == EPOCHS_FORMAT
 
 
 def test_the_leader_honours_a_mark_that_an_older_client_puts_into_the_root(monkeypatch):
