@@ -21,12 +21,14 @@ from raftstorage.node.membership.join import JoinError
 from raftstorage.node.monitoring.tracing import start_tracing
 from raftstorage.node.node import Node
 from raftstorage.node.options import MIB, NodeOptions, OptionError, parse_members, parse_versions, split_addresses
-from raftstorage.node.process.logging import configure
+from raftstorage.node.process.logging import LogContext, flush_log, log_to_stderr
+from raftstorage.node.process.output import STDOUT_DESCRIPTOR, BackgroundWriter
 from raftstorage.node.process.runtime import (
     EXIT_CORRUPT,
     EXIT_DIRECTORY,
     EXIT_FATAL,
     raise_open_files_limit,
+    run_in_thread,
     trim_memory_until,
 )
 from raftstorage.node.recover import recover
@@ -58,8 +60,9 @@ SWITCH_INTERVAL_SECONDS = 0.0002
 _UsageError: type[Exception] = typer.BadParameter.__bases__[0]
 
 
-async def _serve(options: NodeOptions, upkeep: UpkeepOptions, versions: Versions, ready: str) -> None:
-    context = configure(options.node_id, options.log_format, options.log_level, sys.stderr)
+async def _serve(
+    options: NodeOptions, upkeep: UpkeepOptions, versions: Versions, ready: str, context: LogContext
+) -> None:
     finish_tracing = start_tracing(os.environ)
     node = Node(options, upkeep=upkeep, versions=versions)
     stop = asyncio.Event()
@@ -88,8 +91,8 @@ async def _serve(options: NodeOptions, upkeep: UpkeepOptions, versions: Versions
     }
     tls_argument = "" if options.tls is None else ', tls="TLS_DIRECTORY"'
     line = f'\n  ClientStorage("{options.advertised}"{tls_argument})\n'
-    sys.stdout.write((json.dumps(ready_event) if ready == "json" else line) + "\n")
-    sys.stdout.flush()
+    await run_in_thread(flush_log)  # on a terminal, the ready message comes after the startup log
+    BackgroundWriter(STDOUT_DESCRIPTOR).write_line(json.dumps(ready_event) if ready == "json" else line)
     await trim_memory_until(stopping)
     log.info("stopping")
     await node.stop()
@@ -181,8 +184,11 @@ def _run(flags: NodeFlags) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     raise_open_files_limit()
     keep_freed_memory()
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_serve(options, upkeep, versions, flags.ready))
+    with (
+        log_to_stderr(options.node_id, options.log_format, options.log_level) as context,
+        asyncio.Runner(loop_factory=new_event_loop) as runner,
+    ):
+        runner.run(_serve(options, upkeep, versions, flags.ready, context))
 
 
 def main(arguments: Sequence[str]) -> int:

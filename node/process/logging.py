@@ -6,11 +6,17 @@ fields passed in `extra=`.
 
 from __future__ import annotations
 
+import io
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stderr
 from datetime import UTC, datetime
-from typing import Any, TextIO
+from typing import Any, TextIO, cast
+
+from raftstorage.node.process.output import STDERR_DESCRIPTOR, BackgroundWriter
+
+log = logging.getLogger(__name__)
 
 _RECORD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "node_id", "term", "role"}
 
@@ -70,16 +76,65 @@ class TextFormatter(logging.Formatter):
         return line
 
 
-def configure(node_id: int, log_format: str, level: str, stream: TextIO) -> LogContext:
-    """Direct the root logger to `stream`.
+class _BackgroundHandler(logging.Handler):
+    """Passes records to a `BackgroundWriter`, and reports how many it has dropped once there is room again."""
+
+    def __init__(self, writer: BackgroundWriter) -> None:
+        super().__init__()
+        self._writer = writer
+        self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._writer.is_full:
+            self._dropped += 1
+            return
+        if dropped := self._dropped:
+            self._dropped = 0
+            message = "dropped %d log lines, because the log was not being read"
+            self.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, message, (dropped,), None))
+        try:
+            self._writer.write_line(self.format(record))
+        except Exception:
+            self.handleError(record)
+
+    def flush(self) -> None:
+        self._writer.flush()
+
+
+class _StderrToLog(io.TextIOBase):
+    """Replaces `sys.stderr`, so that warnings and the tracebacks of libraries become records of the log."""
+
+    def __init__(self) -> None:
+        self._partial = ""
+
+    def write(self, text: str) -> int:
+        lines, _, self._partial = (self._partial + text).rpartition("\n")
+        if lines.strip():
+            logging.getLogger("stderr").error("%s", lines)
+        return len(text)
+
+
+def flush_log() -> None:
+    """Wait until the root logger's handlers have written their records. A node's handler waits only briefly."""
+    for handler in logging.getLogger().handlers:
+        handler.flush()
+
+
+@contextmanager
+def log_to_stderr(node_id: int, log_format: str, level: str) -> Iterator[LogContext]:
+    """Direct the root logger to standard error. Inside the block, `sys.stderr` writes to the log.
 
     `log_format` is "json" or "text", and `level` is a `logging` level name.
     """
     context = LogContext(node_id)
-    handler = logging.StreamHandler(stream)
+    handler = _BackgroundHandler(BackgroundWriter(STDERR_DESCRIPTOR))
     handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter())
     handler.addFilter(context)
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
-    return context
+    try:
+        with redirect_stderr(cast("TextIO", _StderrToLog())):
+            yield context
+    finally:
+        handler.flush()

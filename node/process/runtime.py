@@ -22,6 +22,8 @@ from typing import Any, NoReturn, TypeVar
 
 from raftstorage.node.datadir.identity import DirectoryError
 from raftstorage.node.engine.types import EngineError, EngineWriteError
+from raftstorage.node.process.logging import flush_log
+from raftstorage.node.process.output import FLUSH_TIMEOUT_SECONDS
 from raftstorage.node.wal import WalCorrupt
 from raftstorage.proto.util.threads import start_thread
 
@@ -39,7 +41,8 @@ EXIT_FATAL = 70
 TARGET_OPEN_FILES = 65_536
 #: The per-process limit on macOS, which reports an unlimited hard limit but may refuse higher values.
 MACOS_MAX_OPEN_FILES = 10_240
-#: File descriptors reserved for RocksDB tables (see `engine.rocksdb`), log segments, snapshots and peers.
+#: File descriptors reserved for RocksDB tables (see `engine.rocksdb`), log segments, snapshots, peers and
+#: the metrics port.
 RESERVED_FILES = 768
 #: Bounds on the connection limit, whatever the open-files limit is.
 MIN_CONNECTIONS, MAX_CONNECTIONS = 64, 11_000
@@ -82,11 +85,14 @@ def abort_process(error: BaseException) -> NoReturn:
     """
     # These errors need action by the operator, and a traceback would not help.
     plain = isinstance(error, DirectoryError) or os.strerror(errno.ENOSPC) in str(error)
-    writer = threading.Thread(
-        target=log.critical, args=("fatal: %s", error), kwargs={"exc_info": None if plain else error}, daemon=True
-    )
+
+    def report() -> None:
+        log.critical("fatal: %s", error, exc_info=None if plain else error)
+        flush_log()
+
+    writer = threading.Thread(target=report, daemon=True)
     writer.start()
-    writer.join(0.5)
+    writer.join(FLUSH_TIMEOUT_SECONDS)
     if isinstance(error, DirectoryError):
         os._exit(EXIT_DIRECTORY)
     damaged = isinstance(error, WalCorrupt | EngineError) and not isinstance(error, EngineWriteError)
