@@ -9,6 +9,7 @@ import logging
 import re
 import socket
 import ssl
+import sys
 import threading
 from base64 import b64encode
 from collections.abc import Callable, Iterable
@@ -36,9 +37,11 @@ log = logging.getLogger(__name__)
 #: Hosts that mean all IPv4 and IPv6 addresses of this machine, as they do in gRPC.
 WILDCARD_HOSTS = ("0.0.0.0", "::")  # noqa: S104 - only used for comparison
 
-
-#: The timeout for the TLS handshake, and then for the request.
-TLS_TIMEOUT_SECONDS = 10.0
+#: How long a connection may be silent, or may refuse to read its response.
+IDLE_TIMEOUT_SECONDS = 10.0
+#: Each connection takes a thread and a file descriptor, which the node needs for its log. A connection beyond this
+#: number closes the oldest one, so that a monitor that leaks connections does not lock out the others.
+MAX_CONNECTIONS = 32
 
 
 class ConsolePage:
@@ -67,16 +70,41 @@ class _Server(ThreadingMixIn, WSGIServer):
     """A threaded WSGI server. It uses TLS if `tls` is set."""
 
     daemon_threads = True
+    request_queue_size = 4 * MAX_CONNECTIONS
     tls: ContextReloader | None = None
 
-    def finish_request(self, request: Any, client_address: Any) -> None:
-        """Handle one connection, including its TLS handshake. Runs in the connection's own thread."""
-        if self.tls is None:
-            super().finish_request(request, client_address)
-            return
-        request.settimeout(TLS_TIMEOUT_SECONDS)
-        with suppress(OSError), self.tls().wrap_socket(request, server_side=True) as safe:
-            super().finish_request(safe, client_address)
+    def __init__(self, *arguments: Any) -> None:
+        self._connections: dict[socket.socket, None] = {}  # an ordered set, oldest first
+        self._closed = threading.Condition()
+        super().__init__(*arguments)
+
+    def get_request(self) -> tuple[socket.socket, Any]:
+        """Accept a connection. Its TLS handshake takes place with the first read, in the connection's thread."""
+        with self._closed:
+            if len(self._connections) >= MAX_CONNECTIONS:
+                with suppress(OSError):  # `SSLSocket.shutdown` would change state that the other thread uses
+                    socket.socket.shutdown(next(iter(self._connections)), socket.SHUT_RDWR)
+                if not self._closed.wait(IDLE_TIMEOUT_SECONDS):
+                    raise TimeoutError  # the server ignores the error, and tries again
+        connection, address = self.socket.accept()
+        connection.settimeout(IDLE_TIMEOUT_SECONDS)
+        if self.tls is not None:
+            with connection:  # wrapping detaches the descriptor, so this closes it only after an error
+                connection = self.tls().wrap_socket(connection, server_side=True, do_handshake_on_connect=False)
+        with self._closed:
+            self._connections[connection] = None
+        return connection, address
+
+    def close_request(self, request: Any) -> None:
+        with self._closed:
+            self._connections.pop(request, None)
+            request.close()
+            self._closed.notify()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Log a failed request, unless its connection failed, as that of a port check does."""
+        if not isinstance(sys.exception(), OSError):
+            log.exception("failed to serve an HTTP request")
 
     def shutdown(self) -> None:
         """Stop the server promptly.

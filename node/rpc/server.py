@@ -214,6 +214,7 @@ class Server:
         self._methods: dict[str, Any] = {}
         self._listening: list[socket.socket] = []
         self._handshake_tasks: set[asyncio.Task[None]] = set()
+        self._silent: dict[socket.socket, None] = {}  # accepted, but nothing received yet; oldest first
         self._connections: dict[Connection, None] = {}  # an ordered set, oldest first
         self._serving: set[asyncio.Task[None]] = set()
         self._context = Context()
@@ -289,6 +290,7 @@ class Server:
             return
         if (
             len(self._connections) + len(self._handshake_tasks) >= self._max_connections
+            and not self._evict_silent_connection()
             and not self._evict_idle_connection()
         ):
             connection.close()
@@ -302,6 +304,18 @@ class Server:
     def _resume_accepting(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:  # the socket is still open
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+
+    def _evict_silent_connection(self) -> bool:
+        """Close the oldest connection that has not sent a byte, and return whether there was one.
+
+        Otherwise a monitor that leaks connections would lock out clients, peers and health probes.
+        """
+        silent = next(iter(self._silent), None)
+        if silent is not None:
+            del self._silent[silent]
+            with suppress(OSError):
+                silent.shutdown(socket.SHUT_RDWR)  # its task then closes the socket
+        return silent is not None
 
     def _evict_idle_connection(self) -> bool:
         """Close the oldest idle connection, and return whether there was one.
@@ -334,7 +348,11 @@ class Server:
         try:
             connection.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
-                first = await _peek(connection)
+                self._silent[connection] = None
+                try:
+                    first = await _peek(connection)
+                finally:
+                    self._silent.pop(connection, None)
                 if first == TLS_HELLO and self._tls is not None:
                     context = self._tls()
                 elif not first or first == TLS_HELLO or not self._plain:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import select
+import socket
 import ssl
 import sys
 import urllib.error
@@ -13,7 +15,7 @@ from socketserver import BaseServer
 import pytest
 from cryptography.hazmat.primitives import serialization
 from prometheus_client import CollectorRegistry, Gauge
-from raftstorage.node.monitoring.http import ConsolePage, start_http_server
+from raftstorage.node.monitoring.http import MAX_CONNECTIONS, ConsolePage, start_http_server
 from raftstorage.proto.transport.tls import TlsFiles
 
 from tests.support.certificates import Authority
@@ -107,5 +109,25 @@ def test_the_tls_key_may_be_encrypted(tmp_path: Path) -> None:
         else:
             with urllib.request.urlopen(address, context=context) as page:
                 assert page.status == 200
+        server.shutdown()
+        server.server_close()
+
+
+@pytest.mark.parametrize("uses_tls", [False, True])
+def test_leaked_connections_are_closed_and_do_not_lock_out_a_scraper(tmp_path: Path, uses_tls: bool) -> None:
+    tls = TlsFiles.from_directory(Authority().issue(tmp_path / "node", "peer")) if uses_tls else None
+    server = start_http_server(CollectorRegistry(), "127.0.0.1", 0, tls)
+    address = "127.0.0.1", server.server_port
+    leaked = [socket.create_connection(address, timeout=30) for _ in range(3 * MAX_CONNECTIONS)]
+    try:
+        context = ssl.create_default_context(cafile=tls.ca if tls else None)
+        url = f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}/metrics"
+        with urllib.request.urlopen(url, context=context) as response:  # noqa: S310
+            assert response.status == 200
+        closed, _, _ = select.select(leaked, (), (), 0)
+        assert set(leaked[: 2 * MAX_CONNECTIONS]) <= set(closed)
+    finally:
+        for each in leaked:
+            each.close()
         server.shutdown()
         server.server_close()

@@ -515,17 +515,18 @@ def test_we_call_grpcios_server() -> None:
     asyncio.run(work())
 
 
-def test_silent_and_excess_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_connections_are_closed_after_a_timeout_or_to_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
+        monkeypatch.setattr(serving, "HANDSHAKE_TIMEOUT_SECONDS", 3600)
         async with served(nothing, max_connections=2) as where:
-            silent, _ = await asyncio.open_connection(*where)
+            oldest, newer = await asyncio.open_connection(*where), await asyncio.open_connection(*where)
+            await asyncio.sleep(0)  # the server accepts one connection in each iteration of the loop
             monkeypatch.setattr(serving, "HANDSHAKE_TIMEOUT_SECONDS", 0.01)
-            others = [await asyncio.open_connection(*where) for _ in range(3)]
-            for reader, _writer in others:
-                with suppress(ConnectionResetError):
-                    assert await reader.read() == b""
-            assert not silent.at_eof()
-        assert await silent.read() == b""
+            newest = await asyncio.open_connection(*where)
+            assert await oldest[0].read() == b""
+            assert await newest[0].read() == b""
+            assert not newer[0].at_eof()
+        assert await newer[0].read() == b""
 
     async def nothing(requests: Any, context: Any) -> None: ...
 
