@@ -21,6 +21,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
 
+from ..cluster.blobs import is_intact
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
 from .locations import open_store
@@ -366,7 +367,7 @@ class BackupStorage:
         digest = revision.blob.digest
         path = self._blob_dir / digest.hex()
         with self._lock:
-            if not path.exists():
+            if not is_intact(path, revision.blob.size, revision.blob.crc32c):  # `blob_dir` may hold anything
                 partial = path.with_suffix(f".{secrets.token_hex(4)}")
                 try:
                     with partial.open("wb") as file:

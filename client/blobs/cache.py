@@ -1,8 +1,8 @@
 """The client's local directory of committed blobs. Missing blobs are downloaded on demand.
 
-In cache mode files are not synced, so a power failure can corrupt them. A file written since the machine booted is
-known to be intact, because the operating system serves any unsynced data from memory. An older file is verified
-once against the size and checksum that the cluster reports.
+A file that exists may be corrupt: a cache is not synced, and a directory may come from an interrupted copy. A file
+is therefore served only if this storage has written it, or has verified it against the size and checksum that the
+cluster reports, and if its size and modification time have not changed since.
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ import logging
 import os
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import CancelledError, Future
 from pathlib import Path
 from typing import Any
 
-from raftstorage.client.cluster.blobs import file_checksum
+from raftstorage.client.cluster.blobs import is_intact
 from raftstorage.client.errors import BlobDirectoryFull, ClientDisconnected, WrongCluster
 from raftstorage.proto.util.files import sync
 
@@ -26,9 +27,6 @@ from ..zodb import blob as files
 from .eviction import CacheEvictor
 from .layout import BUSHY, CACHE_LAYOUT, detect_layout
 from .staging import StagingDirectory, remove_abandoned
-
-#: The allowed difference between a file's timestamp and this machine's clock.
-CLOCK_TOLERANCE_SECONDS = 2.0
 
 log = logging.getLogger(__name__)
 
@@ -40,34 +38,14 @@ FetchChecksum = Callable[[bytes, bytes], tuple[int, int]]
 STAGING_DIRECTORY = ".work"
 CLUSTER_MARKER = ".cluster"
 TIMELINE_MARKER = ".history"
+CORRUPT_SUFFIX = ".corrupt"
 POLL_SECONDS = 0.02  # interval between attempts to acquire another process's lock
 #: How long to wait for another process to write the content of a marker file that it has just created.
 MARKER_WRITE_TIMEOUT_SECONDS = 5.0
 #: Maximum attempts to download a file or create a directory if something deletes it before it can be used.
 MAX_ATTEMPTS = 5
-
-
-def _boot_time() -> float:
-    """Return the time at which this machine booted, according to the current wall clock."""
-    clock = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-    return time.time() - (time.monotonic() if clock is None else time.clock_gettime(clock))
-
-
-def is_written_since_boot(status: os.stat_result) -> bool:
-    """Return whether the file was written since this machine booted.
-
-    A timestamp in the future does not count, because the clock may have been changed.
-    """
-    return _boot_time() + CLOCK_TOLERANCE_SECONDS < status.st_mtime < time.time() + CLOCK_TOLERANCE_SECONDS
-
-
-def is_intact(path: Path, size: int, crc32c: int) -> bool:
-    """Return whether the file has the given size and checksum. Returns False if the file cannot be read."""
-    try:
-        with path.open("rb", buffering=0) as file:
-            return os.fstat(file.fileno()).st_size == size and file_checksum(file.fileno(), size) == crc32c
-    except OSError:
-        return False
+#: Number of files that a storage remembers as intact. A forgotten file is verified again on its next use.
+MAX_VERIFIED_FILES = 50_000
 
 
 class BlobDirectory:
@@ -82,7 +60,7 @@ class BlobDirectory:
         cluster_id: The cluster that the blobs belong to.
         fetch: Downloads a blob.
         timelines: Timeline ids of the database. Another cluster's directory is accepted if it has one of them.
-        fetch_checksum: Used in cache mode to verify files that were written before the last boot.
+        fetch_checksum: Used to verify the files of other writers.
         shared: If true, use FileStorage's layout, and sync and keep all files. If false, the directory is a cache
             in ZEO's layout whose files are not synced.
         size: The approximate size limit of the cache in bytes, or None for no limit.
@@ -114,7 +92,7 @@ class BlobDirectory:
         self._fetch = fetch
         self._fetch_checksum = fetch_checksum
         self._shared = shared
-        self._verified: set[Path] = set()  # intact files whose timestamp could not be updated
+        self._verified: OrderedDict[str, tuple[int, int]] = OrderedDict()  # the `_signature` of each intact file
         self._lock_timeout = lock_timeout
         self._mutex = threading.Lock()
         self._downloads: dict[Path, Future[None]] = {}
@@ -228,7 +206,7 @@ class BlobDirectory:
         for attempts_left in reversed(range(MAX_ATTEMPTS)):
             # Eviction on this machine skips locked files, but another machine may evict the file despite the lock.
             with self._lock_file(path):
-                if not path.exists():
+                if not self._verify(oid, serial, path):
                     self._download(oid, serial, path)
                 try:
                     return _open_file(path, blob)
@@ -244,30 +222,42 @@ class BlobDirectory:
         """Return whether the file exists and is known to be intact. In cache mode, also update its access time."""
         try:
             status = path.stat()
-            if not self._shared:
-                if not is_written_since_boot(status) and path not in self._verified:
-                    return False
-                os.utime(path, ns=(time.time_ns(), status.st_mtime_ns))
         except FileNotFoundError:
             return False
-        except OSError:
-            pass  # another user's file, or no timestamp support: the file is still readable
+        with self._mutex:
+            if self._verified.get(str(path)) != _signature(status):
+                return False
+            self._verified.move_to_end(str(path))
+        if not self._shared:
+            with contextlib.suppress(OSError):  # another user's file, or no timestamp support
+                os.utime(path, ns=(time.time_ns(), status.st_mtime_ns))
         return True
 
+    def _record_intact(self, path: Path, status: os.stat_result) -> None:
+        with self._mutex:
+            self._verified[str(path)] = _signature(status)
+            if len(self._verified) > MAX_VERIFIED_FILES:
+                self._verified.popitem(last=False)
+
     def _verify(self, oid: bytes, serial: bytes, path: Path) -> bool:
-        """Return whether the file exists and matches the cluster's checksum. A corrupt file is deleted."""
-        if not path.exists() or self._touch_if_valid(path):
-            return path.exists()
-        if self._fetch_checksum is not None and not is_intact(path, *self._fetch_checksum(oid, serial)):
-            log.warning("blob file %s is corrupt, possibly after a power failure; downloading it again", path)
-            path.unlink(missing_ok=True)
+        """Return whether the file exists and matches the cluster's checksum.
+
+        A mismatching file in a shared directory is renamed, because another program may have its only copy there.
+        """
+        if self._touch_if_valid(path):
+            return True
+        try:
+            status = path.stat()
+        except FileNotFoundError:
             return False
-        with contextlib.suppress(OSError):
-            os.utime(path)
-            if is_written_since_boot(path.stat()):
-                return True
-        self._verified.add(path)
-        return True
+        if self._fetch_checksum is None or is_intact(path, *self._fetch_checksum(oid, serial)):
+            self._record_intact(path, status)
+            return self._touch_if_valid(path)
+        log.warning("blob file %s does not match the database's checksum; downloading it again", path)
+        if self._shared:
+            with contextlib.suppress(FileNotFoundError):
+                path.replace(path.with_suffix(CORRUPT_SUFFIX))
+        return False
 
     def _download(self, oid: bytes, serial: bytes, path: Path) -> None:
         if self._closed:
@@ -292,6 +282,7 @@ class BlobDirectory:
     def _move_into_place(self, temporary: Path, path: Path) -> None:
         with contextlib.suppress(OSError):  # best effort: some file systems refuse to change permissions
             files.set_not_writable(temporary)
+        status = temporary.stat()
         for attempts_left in reversed(range(MAX_ATTEMPTS)):
             path.parent.mkdir(parents=True, exist_ok=True)
             try:
@@ -300,6 +291,7 @@ class BlobDirectory:
             except FileNotFoundError:  # a cleaner removed the parent directory because it was old and empty
                 if not attempts_left or not temporary.exists():
                     raise
+        self._record_intact(path, status)
 
     @contextlib.contextmanager
     def _lock_file(self, path: Path) -> Iterator[None]:
@@ -365,6 +357,10 @@ class BlobDirectory:
     def discard(self, path: Path) -> None:
         """Delete a staged file if it still exists."""
         path.unlink(missing_ok=True)
+
+
+def _signature(status: os.stat_result) -> tuple[int, int]:
+    return status.st_size, status.st_mtime_ns
 
 
 def _open_file(path: Path, blob: Any) -> Any:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raftstorage.client.locks import FileLock
 
-from ..zodb import blob
+from .layout import CACHE_FILE_NAME
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ def _list_cached_files(directory: Path) -> Iterator[tuple[int, int, str]]:
     for name in names:
         with suppress(FileNotFoundError), os.scandir(directory / name) as entries:
             for entry in entries:
-                if not entry.name.endswith(blob.BLOB_SUFFIX):
+                if not CACHE_FILE_NAME.fullmatch(entry.name):
                     continue
                 with suppress(FileNotFoundError):
                     status = entry.stat(follow_symlinks=False)

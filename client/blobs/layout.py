@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path, PurePath
 
 from ..zodb import blob
 
 #: The name of the cache layout, as written to the layout marker file.
 CACHE_LAYOUT = "zeocache"
+#: The name of a blob file in the cache layout.
+CACHE_FILE_NAME = re.compile(r"\d+\.[0-9a-f]{16}\.blob")
 #: The names of FileStorage's current layout (bushy) and of the layout of its early releases (lawn).
 BUSHY, LAWN = "bushy", "lawn"
 

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import itertools
 import os
+import re
 import secrets
 import shutil
 import socket
@@ -24,6 +25,10 @@ LOCK_SUFFIX = ".lock"
 #: the owner is alive: ZODB's own temporary files have no lock, and locks held on other machines may not be
 #: visible.
 ABANDONED_AFTER_SECONDS = 7 * 86_400.0
+#: The names that ZODB and this package give to uncommitted files. Other files belong to other programs.
+_UNCOMMITTED_NAME = re.compile(r"(BUC|savepoints|import-|revert-|raftstorage-copy-)[a-z0-9_]{8}(\.aside)?")
+#: The names of staging directories and of locks.
+_STAGING_NAME = re.compile(r"[0-9a-f]{16}(\.lock)?|(bound|.+\.blob)\.lock")
 
 
 class StagingDirectory:
@@ -102,7 +107,7 @@ def _remove_stale_directories(root: Path) -> None:
     directory has not changed for ABANDONED_AFTER_SECONDS.
     """
     cutoff = time.time() - ABANDONED_AFTER_SECONDS
-    for entry in sorted(root.iterdir()):
+    for entry in sorted(each for each in root.iterdir() if _STAGING_NAME.fullmatch(each.name)):
         directory = root / entry.name.removesuffix(LOCK_SUFFIX)
         path = root / (directory.name + LOCK_SUFFIX)
         if directory.is_dir() and not _is_owner_dead(path) and not _is_unchanged_since(directory, cutoff):
@@ -136,11 +141,11 @@ def _is_owner_dead(path: Path) -> bool:
 
 
 def remove_abandoned(directory: Path, now: float | None = None) -> None:
-    """Remove the files and subdirectories of `directory` that have not changed for a week."""
+    """Remove the uncommitted blob files and savepoints in `directory` that have not changed for a week."""
     cutoff = (time.time() if now is None else now) - ABANDONED_AFTER_SECONDS
     for entry in directory.iterdir():
         try:
-            if not _is_unchanged_since(entry, cutoff):
+            if not _UNCOMMITTED_NAME.fullmatch(entry.name) or not _is_unchanged_since(entry, cutoff):
                 continue
             if entry.is_dir() and not entry.is_symlink():
                 _remove_tree(entry)

@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 FORMAT = "3"
 _LOCK_TIMEOUT_SECONDS = 5.0
+_SQLITE_HEADER = b"SQLite format 3\0"
 _SCHEMA = """
     DROP TABLE IF EXISTS meta;
     DROP TABLE IF EXISTS record;
@@ -90,7 +91,8 @@ class CacheFile:
     def open(cls, path: Path) -> CacheFile | None:
         """Lock the cache file.
 
-        Logs a warning and returns None if another process holds the lock or the lock file cannot be created.
+        Logs a warning and returns None if another process holds the lock, the lock file cannot be created, or
+        `path` names a file of another kind.
         """
         try:
             path = path.absolute()  # the process may change its working directory
@@ -101,6 +103,10 @@ class CacheFile:
             return None
         if lock is None:
             log.warning("persistent cache disabled: another process is using the cache file %s", path)
+            return None
+        if _is_foreign(path):
+            lock.release()
+            log.warning("persistent cache disabled: %s is not a cache file. Use another path, or delete it", path)
             return None
         return cls(path, lock)
 
@@ -190,6 +196,18 @@ class CacheFile:
     def _remove(self) -> None:
         for suffix in ("", "-wal", "-shm"):
             Path(f"{self._path}{suffix}").unlink(missing_ok=True)
+
+
+def _is_foreign(path: Path) -> bool:
+    """Return whether `path` holds anything but a cache, which would be lost when the cache is rewritten."""
+    with suppress(OSError, sqlite3.Error), path.open("rb") as file:  # `load` reports these errors
+        if (header := file.read(len(_SQLITE_HEADER))) != _SQLITE_HEADER:
+            return bool(header.strip(b"\0"))  # a power failure can leave zeros
+        # An immutable database is read without locks or shared memory, and its journal stays untouched.
+        with closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as database:
+            tables = {name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
+            return bool(tables - {"meta", "record"})
+    return False
 
 
 def _read_metadata(database: sqlite3.Connection) -> _Metadata:

@@ -46,6 +46,15 @@ def file_checksum(descriptor: int, size: int) -> int:
     return total
 
 
+def is_intact(path: Path, size: int, crc32c: int) -> bool:
+    """Return whether the file has the given size and checksum. Returns False if the file cannot be read."""
+    try:
+        with path.open("rb", buffering=0) as file:
+            return os.fstat(file.fileno()).st_size == size and file_checksum(file.fileno(), size) == crc32c
+    except OSError:
+        return False
+
+
 class FileSource(Pipe):
     """Reads a file for an upload.
 

@@ -87,13 +87,13 @@ def test_staged_files_are_removed_only_after_their_process_dies(
 
 
 def test_uncommitted_files_unchanged_for_a_week_are_removed(tmp_path: Path) -> None:
-    (tmp_path / "folder").mkdir()
-    (tmp_path / "folder" / "inside").write_bytes(b"x")
-    moved = tmp_path / "moved-here-today"
+    (tmp_path / "savepoints_folder_").mkdir()
+    (tmp_path / "savepoints_folder_" / "inside").write_bytes(b"x")
+    moved = tmp_path / "BUC_moved__"
     moved.write_bytes(b"x")
     os.utime(moved, (0, 0))  # an application's file may be older than its transaction
     remove_abandoned(tmp_path, time.time() + ABANDONED_AFTER_SECONDS - 60)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["folder", moved.name]
+    assert sorted(path.name for path in tmp_path.iterdir()) == [moved.name, "savepoints_folder_"]
     remove_abandoned(tmp_path, time.time() + ABANDONED_AFTER_SECONDS + 60)
     assert list(tmp_path.iterdir()) == []
 
@@ -232,22 +232,39 @@ def test_locking_is_retried_if_the_lock_file_was_deleted_meanwhile(
 
 
 def test_cleanup_continues_after_another_process_has_removed_an_entry(tmp_path):
-    for name in ("old", "recent"):
+    for name in ("BUC__old___", "BUC_recent_"):
         (tmp_path / name).write_bytes(b"x")
     with (
-        mock.patch.object(Path, "iterdir", return_value=[tmp_path / name for name in ("gone", "old", "recent")]),
+        mock.patch.object(
+            Path,
+            "iterdir",
+            return_value=[tmp_path / "BUC__gone__", *sorted(tmp_path.iterdir())],
+        ),
         mock.patch("raftstorage.client.blobs.staging._is_unchanged_since", side_effect=[True, True, False]),
     ):
         remove_abandoned(tmp_path)
-    assert [path.name for path in tmp_path.iterdir()] == ["recent"]
+    assert [path.name for path in tmp_path.iterdir()] == ["BUC_recent_"]
 
 
 def test_cleanup_does_not_hide_a_disk_error(tmp_path):
-    (tmp_path / "folder").mkdir()
-    (file := tmp_path / "folder" / "inside").write_bytes(b"x")
+    (tmp_path / "savepoints_folder_").mkdir()
+    (file := tmp_path / "savepoints_folder_" / "inside").write_bytes(b"x")
     with (
         mock.patch("os.unlink", side_effect=OSError(errno.EIO, "disk failure")),
         pytest.raises(OSError, match="disk failure"),
     ):
         remove_abandoned(tmp_path, time.time() + ABANDONED_AFTER_SECONDS + 60)
     assert file.read_bytes() == b"x"
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["cache", "shared"])
+def test_files_of_other_programs_are_never_removed(opened, home, monkeypatch, shared):
+    names = "tmp/report.pdf", "tmp/sessions/1", "tmp/BUCKET", ".work/notes/1", ".work/job.lock", "2024/photo.blob"
+    for name in names:
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).write_bytes(b"x")
+    (abandoned := home / "tmp" / "BUCabcd1234").touch()
+    monkeypatch.setattr("raftstorage.client.blobs.staging.ABANDONED_AFTER_SECONDS", -60)
+    opened(home, shared=shared, size=0).close()
+    assert [name for name in names if not (home / name).exists()] == []
+    assert not abandoned.exists()

@@ -441,3 +441,18 @@ def test_relative_path_survives_a_change_of_directory(tmp_path: Path, monkeypatc
     file.close()
     assert unrelated.read_bytes() == b"another file"
     assert (tmp_path / "cache").exists()
+
+
+@pytest.mark.parametrize("kind", ["Data.fs", "SQLite database"])
+def test_a_file_of_another_kind_is_left_alone(path: Path, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+    path.parent.mkdir()
+    if kind == "Data.fs":
+        path.write_bytes(b"FS30" + bytes(100))
+    else:
+        database = sqlite3.connect(path, isolation_level=None)
+        database.execute("CREATE TABLE orders (number)")
+        database.close()
+    before = path.read_bytes()
+    assert CacheFile.open(path) is None
+    assert "is not a cache file" in caplog.text
+    assert path.read_bytes() == before
