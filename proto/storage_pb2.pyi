@@ -204,7 +204,7 @@ class Event(_message.Message):
     def __init__(self, id: _Optional[int] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., invalidations: _Optional[_Union[Invalidations, _Mapping]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., record: _Optional[_Union[Record, _Mapping]] = ..., history: _Optional[_Union[HistoryReply, _Mapping]] = ..., vote: _Optional[_Union[VoteReply, _Mapping]] = ..., committed: _Optional[_Union[Committed, _Mapping]] = ..., aborted: _Optional[_Union[Aborted, _Mapping]] = ..., oids: _Optional[_Union[OidRange, _Mapping]] = ..., read_point: _Optional[_Union[ReadPoint, _Mapping]] = ..., transactions: _Optional[_Union[Transactions, _Mapping]] = ..., size: _Optional[_Union[SizeReply, _Mapping]] = ..., records: _Optional[_Union[Records, _Mapping]] = ..., current: _Optional[_Union[CurrentPage, _Mapping]] = ..., heads: _Optional[_Union[TransactionHeads, _Mapping]] = ..., pack: _Optional[_Union[PackState, _Mapping]] = ..., blob_stored: _Optional[_Union[BlobStored, _Mapping]] = ..., blob_data: _Optional[_Union[BlobData, _Mapping]] = ..., subscriptions: _Optional[_Union[Subscriptions, _Mapping]] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ..., left: _Optional[_Union[Left, _Mapping]] = ..., reserved: _Optional[_Union[Reserved, _Mapping]] = ..., writers_held: _Optional[_Union[WritersHeld, _Mapping]] = ..., tier: _Optional[_Union[TierReply, _Mapping]] = ..., warm_list: _Optional[_Union[WarmList, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "takes_gathered", "catches_up", "database", "allows_fallback", "process_token", "name", "host", "process", "program")
+    __slots__ = ("protocol_version", "client_id", "cluster_id", "after_tid", "read_only", "min_protocol_version", "takes_pages", "history", "could_serve", "looks_out", "takes_gathered", "catches_up", "database", "allows_fallback", "process_token", "epoch_tid", "epoch", "name", "host", "process", "program")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -220,6 +220,8 @@ class Hello(_message.Message):
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     ALLOWS_FALLBACK_FIELD_NUMBER: _ClassVar[int]
     PROCESS_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_TID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     HOST_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
@@ -239,14 +241,16 @@ class Hello(_message.Message):
     database: str
     allows_fallback: bool
     process_token: int
+    epoch_tid: bytes
+    epoch: bytes
     name: str
     host: str
     process: int
     program: str
-    def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., takes_gathered: _Optional[bool] = ..., catches_up: _Optional[bool] = ..., database: _Optional[str] = ..., allows_fallback: _Optional[bool] = ..., process_token: _Optional[int] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., takes_gathered: _Optional[bool] = ..., catches_up: _Optional[bool] = ..., database: _Optional[str] = ..., allows_fallback: _Optional[bool] = ..., process_token: _Optional[int] = ..., epoch_tid: _Optional[bytes] = ..., epoch: _Optional[bytes] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves", "witnesses")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "common_tid", "epoch", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves", "witnesses")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -259,6 +263,8 @@ class Welcome(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     SET_BACK_FIELD_NUMBER: _ClassVar[int]
+    COMMON_TID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     READ_ONLY_FIELD_NUMBER: _ClassVar[int]
     ZONE_FIELD_NUMBER: _ClassVar[int]
     READ_WEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +289,8 @@ class Welcome(_message.Message):
     level: int
     packed: bytes
     set_back: bool
+    common_tid: bytes
+    epoch: bytes
     read_only: bool
     zone: str
     read_weight: int
@@ -295,7 +303,7 @@ class Welcome(_message.Message):
     max_chunk_bytes: int
     reserves: bool
     witnesses: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ..., witnesses: _Optional[bool] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., common_tid: _Optional[bytes] = ..., epoch: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ..., witnesses: _Optional[bool] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing")
@@ -340,12 +348,14 @@ class Member(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., learner: _Optional[bool] = ..., ip: _Optional[str] = ...) -> None: ...
 
 class Invalidations(_message.Message):
-    __slots__ = ("transactions", "gathers")
+    __slots__ = ("transactions", "gathers", "epoch")
     TRANSACTIONS_FIELD_NUMBER: _ClassVar[int]
     GATHERS_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     transactions: _containers.RepeatedCompositeFieldContainer[Invalidation]
     gathers: bool
-    def __init__(self, transactions: _Optional[_Iterable[_Union[Invalidation, _Mapping]]] = ..., gathers: _Optional[bool] = ...) -> None: ...
+    epoch: bytes
+    def __init__(self, transactions: _Optional[_Iterable[_Union[Invalidation, _Mapping]]] = ..., gathers: _Optional[bool] = ..., epoch: _Optional[bytes] = ...) -> None: ...
 
 class Invalidation(_message.Message):
     __slots__ = ("tid", "oids", "more")
@@ -1381,7 +1391,7 @@ class Committed(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., previous: _Optional[bytes] = ..., wanted: _Optional[bool] = ..., invalidations: _Optional[bytes] = ...) -> None: ...
 
 class Reserve(_message.Message):
-    __slots__ = ("id", "written", "checked", "ticket", "hold_ms", "wait_ms", "queue_only", "for_vote")
+    __slots__ = ("id", "written", "checked", "ticket", "hold_ms", "wait_ms", "queue_only", "for_vote", "attempt_ms", "stall_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     CHECKED_FIELD_NUMBER: _ClassVar[int]
@@ -1390,6 +1400,8 @@ class Reserve(_message.Message):
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     QUEUE_ONLY_FIELD_NUMBER: _ClassVar[int]
     FOR_VOTE_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_MS_FIELD_NUMBER: _ClassVar[int]
+    STALL_MS_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     written: _containers.RepeatedScalarFieldContainer[bytes]
     checked: _containers.RepeatedScalarFieldContainer[bytes]
@@ -1398,15 +1410,19 @@ class Reserve(_message.Message):
     wait_ms: int
     queue_only: bool
     for_vote: bool
-    def __init__(self, id: _Optional[bytes] = ..., written: _Optional[_Iterable[bytes]] = ..., checked: _Optional[_Iterable[bytes]] = ..., ticket: _Optional[int] = ..., hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., queue_only: _Optional[bool] = ..., for_vote: _Optional[bool] = ...) -> None: ...
+    attempt_ms: int
+    stall_ms: int
+    def __init__(self, id: _Optional[bytes] = ..., written: _Optional[_Iterable[bytes]] = ..., checked: _Optional[_Iterable[bytes]] = ..., ticket: _Optional[int] = ..., hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., queue_only: _Optional[bool] = ..., for_vote: _Optional[bool] = ..., attempt_ms: _Optional[int] = ..., stall_ms: _Optional[int] = ...) -> None: ...
 
 class Reserved(_message.Message):
-    __slots__ = ("ticket", "last_tid")
+    __slots__ = ("ticket", "last_tid", "is_stalled")
     TICKET_FIELD_NUMBER: _ClassVar[int]
     LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    IS_STALLED_FIELD_NUMBER: _ClassVar[int]
     ticket: int
     last_tid: bytes
-    def __init__(self, ticket: _Optional[int] = ..., last_tid: _Optional[bytes] = ...) -> None: ...
+    is_stalled: bool
+    def __init__(self, ticket: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., is_stalled: _Optional[bool] = ...) -> None: ...
 
 class Release(_message.Message):
     __slots__ = ("id",)
