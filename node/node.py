@@ -22,6 +22,7 @@ from raftstorage.node.datadir.disk_space import (
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 from raftstorage.node.datadir.startup import open_durable_state, skip_terms
 from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.membership.bootstrap import check_member_list, resolve_identity
@@ -64,6 +65,7 @@ from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.supervisor import Supervisor
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
+from raftstorage.proto.admin_pb2 import ConnectionProblem
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.util.tracing import get_tracer
@@ -506,6 +508,11 @@ class Node:
             sessions=self.metrics.connected_sessions,
             lag=self._leadership.lag,
             problems=self._problems,
+            connection_problems=lambda: [
+                ConnectionProblem(text=each.text, node_id=each.node_id, is_refusal=bool(each.kind))
+                for each in self._peers.problems()
+            ],
+            is_out_of_space=lambda: self.disk.level_for_writes() is not SpaceLevel.AMPLE,
             transfer=transfer,
             disk=lambda: (self.disk.gauge.space.free, self.disk.gauge.reserve),
             activity=self._recorder.activity,
@@ -527,10 +534,9 @@ class Node:
         if (seconds := self._recorder.sync_seconds()) > SLOW_DISK_SECONDS:
             what = f"the disk takes {seconds:.1f} s for a log write"
             problems.append(format_problem(what, "check for other load on the disk and for hardware faults"))
-        driver = self.driver
-        if driver.was_removed:
+        if self.driver.was_removed:
             problems.append(format_problem("this node was removed from the cluster", "stop its process"))
-        if driver.is_disk_stalled:
+        if self.driver.stall_seconds(self.identity.node_id) >= MAX_STALL_SECONDS:
             problems.append(format_problem("disk writes are not completing", "check the disk"))
         return problems
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Literal
@@ -20,13 +19,18 @@ from raftstorage.proto.util.text import format_count
 
 from .problems import split_problem
 from .status import (
+    MAX_STALL_SECONDS,
+    MAX_UNCOMMITTED_SECONDS,
     SHORT_ID_LENGTH,
     NodeStatus,
+    can_commit,
     describe_client,
     describe_object,
+    find_stalled_nodes,
     group_by_cluster,
     group_by_timeline,
     has_quorum,
+    is_voter,
     leader_of,
 )
 from .upkeep import describe_differences, find_upkeep_source, is_overdue
@@ -69,16 +73,6 @@ _TLS_ERROR_ADVICE = {
 _NO_CLUSTER_ERROR = "in no cluster yet"
 #: A substring of gRPC's error for a host name that does not resolve.
 DNS_ERROR = "errors resolving"
-#: Substrings of the problem that a node reports when a peer does not respond at all.
-_UNREACHABLE_ERRORS = (
-    "failed to connect",
-    "UNAVAILABLE",
-    "DEADLINE_EXCEEDED",
-    "did not say hello",
-    "ended the stream",
-)
-#: Matches the problem that a node reports when it fails to connect to a peer's address.
-_DIAL_PROBLEM = re.compile(r"(\S+:\d+): (.+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +99,8 @@ Health = Literal["healthy", "degraded", "unavailable"]
 
 
 def assess_health(statuses: Sequence[NodeStatus]) -> Health:
-    """Return "unavailable" without a quorum, "degraded" if any finding is not advisory, and else "healthy"."""
-    if not has_quorum(statuses):
+    """Return "unavailable" if writes have stopped, "degraded" if a finding is not advisory, else "healthy"."""
+    if not can_commit(statuses):
         return "unavailable"
     return "healthy" if all(finding.advisory for finding in diagnose(statuses)) else "degraded"
 
@@ -116,6 +110,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
     found = [
         *_check_split_brain(statuses),
         *_check_leadership(statuses),
+        *_check_progress(statuses),
         *_check_members(statuses),
         *_check_nodes(statuses),
         *_check_contention(statuses),
@@ -170,8 +165,11 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     answered = [status for status in statuses if status.reply is not None]
     leader = leader_of(statuses)
     if not answered:
-        denied = next((status for status in statuses if status.denied), None)
-        advice = _tls_advice(denied) if denied else "start the nodes, or give other addresses with --addresses"
+        advice = "check the network, and start any node that is down. To query other nodes, use --addresses"
+        if denied := next((status for status in statuses if status.denied), None):
+            advice = _tls_advice(denied, statuses)
+        elif all(status.has_exited for status in statuses):
+            advice = "start the nodes, or give other addresses with --addresses"
         if any(map(_is_waiting_to_join, statuses)):
             yield Finding(
                 "there is no cluster yet",
@@ -182,69 +180,123 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         if all(DNS_ERROR in status.error for status in statuses):
             advice = "give the nodes' addresses with --addresses"
         yield Finding("no node responds", advice, grave=True)
-    elif (leader is None or leader.reply is None) and (known := _reported_leader_id(answered)):
-        yield Finding(
-            f"node {known} is the leader according to its followers, but does not respond to this machine",
-            "start it if it is down. Otherwise check the network between it and this machine",
-            grave=True,
-        )
-    elif leader is None or leader.reply is None:
-        voters = _count_voters(answered[0].reply)
-        needed = voters // 2 + 1
-        start, first = "start the voters that are down", answered[0].name
-        if len(_find_moved_nodes(answered)) >= needed:
-            start = f"if their addresses have changed, restart all nodes except {first} with --join {first}"
-        advice = f"{needed} of {voters} voters must run and reach each other, so {start}"
-        if sum(_count_connected_voters(status.reply) >= needed for status in answered) >= needed:
-            advice = (
-                "enough voters are connected to elect a leader within seconds. If they do not, check their logs"
+    elif leader is None and (known := _reported_leader_id(answered)):
+        if any(status.reply is not None and status.reply.node_id == known for status in statuses):
+            yield Finding(f"node {known} has stopped leading", "wait for the election to finish", grave=True)
+        elif any(status.is_pending and status.node_id == known for status in statuses):
+            pass  # `_check_nodes` reports the wait
+        else:
+            yield Finding(
+                f"node {known} is the leader according to its followers, but does not respond to this machine",
+                "check the connection from this machine. Applications may have the same problem",
+                grave=True,
             )
+    elif leader is None or leader.reply is None:
         yield Finding(
             "no leader, so nothing can be committed. Running nodes still serve reads",
-            advice,
+            _quorum_advice(statuses),
             grave=True,
         )
     elif not has_quorum(statuses):
         yield Finding(
-            f"node {leader.reply.node_id} is the leader, but has no quorum",
-            "start the voters that are down, and check the network between them",
-            grave=True,
+            f"node {leader.reply.node_id} is the leader, but has no quorum", _quorum_advice(statuses), grave=True
         )
     if (count := len(group_by_cluster(statuses))) > 1:
         yield Finding(f"the nodes belong to {count} clusters", "give the addresses of only one cluster")
+
+
+def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
+    """Return the advice for a cluster that has no quorum, although some nodes respond."""
+    answered = [status for status in statuses if status.reply is not None]
+    replies = [status.reply for status in statuses if status.reply is not None]
+    voters = _count_voters(replies[0])
+    needed, first = voters // 2 + 1, answered[0].name
+    if stalled := ", ".join(map(str, sorted(find_stalled_nodes(statuses)))):
+        return f"{needed} of {voters} voters must store new entries, so check the disk of node {stalled}"
+    if sum(_count_connected_voters(reply) >= needed for reply in replies) >= needed:
+        return "enough voters are connected to elect a leader within seconds. If they do not, check their logs"
+    action = "start the voters that are down, and check the network between the others"
+    if len(_find_moved_nodes(answered)) >= needed:
+        action = f"if their addresses have changed, restart all nodes except {first} with --join {first}"
+    elif sum(reply.role != "learner" for reply in replies) >= voters:
+        action = "check the network between them"
+    return f"{needed} of {voters} voters must run and reach each other, so {action}"
+
+
+def _check_progress(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report a leader that does not complete writes."""
+    leader = leader_of(statuses)
+    if leader is None or (reply := leader.reply) is None:
+        return
+    if reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS:
+        yield Finding(
+            f"a write has been waiting for {reply.uncommitted_seconds:,.0f} s on the leader, node {reply.node_id}",
+            "check the voters' disks, and whether full-sized packets pass between them",
+            grave=True,
+        )
+    if reply.is_out_of_space:
+        yield Finding(
+            "writes are rejected for lack of disk space",
+            "free up space (docs/operations/packing.md, Recover from a full disk)",
+            grave=True,
+        )
 
 
 def _is_waiting_to_join(status: NodeStatus) -> bool:
     return _NO_CLUSTER_ERROR in status.error
 
 
-def _tls_advice(denied: NodeStatus) -> str:
+def _tls_advice(denied: NodeStatus, statuses: Sequence[NodeStatus]) -> str:
     """Return the advice for making this node and the command accept each other's certificates."""
-    return next((advice for text, advice in _TLS_ERROR_ADVICE.items() if text in denied.error), TLS_ADVICE)
+    advice = TLS_ADVICE
+    if any(status.reply is not None for status in statuses):
+        advice = "other nodes accept this certificate, so check this node's clock and its CA file"
+    return next((advice for text, advice in _TLS_ERROR_ADVICE.items() if text in denied.error), advice)
 
 
-def _report_unreachable(status: NodeStatus, *, is_connected: bool) -> Finding:
-    """Report a node that did not respond. `is_connected` means that the leader has a connection to it."""
-    text, advice = f"{status.name} does not respond ({status.error})", "start it, or check its log"
+def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Finding:
+    """Report a node that did not respond."""
+    if status.is_pending:
+        return Finding(f"waiting for the first response of {status.name}", "wait a moment", advisory=True)
+    text = f"{status.name} does not respond ({status.error})"
+    advice = "check its machine, its log and the network. If its process has exited, start it"
     if status.denied:
-        advice = _tls_advice(status)
+        advice = _tls_advice(status, statuses)
     elif _is_waiting_to_join(status):
         return Finding(
             f"{status.name} is in no cluster yet", "start the nodes that its log says it is waiting for"
         )
     elif DNS_ERROR in status.error:
         advice = "correct the address, or add the name to DNS"
-    elif is_connected and not status.has_exited:
-        advice = "the leader can reach it, so check the network between it and this machine"
+    elif status.has_exited:
+        advice = "start it, or check its log"
+    elif any(peer.connected and _is_same_node(status, peer) for peer in _list_peers(statuses)):
+        advice = "it is connected to the cluster, so check its load, and the network between it and this machine"
     return Finding(text, advice)
 
 
-def _report_problem(node: str, problem: str) -> Finding:
-    """Report a problem in the words of the node that has it."""
-    statement, advice = split_problem(problem)
-    if dialled := _DIAL_PROBLEM.fullmatch(statement):
-        statement = f"cannot connect to {dialled[1]} ({dialled[2]})"
-    return Finding(f"{node}: {statement}", advice or f"check the log of {node}")
+def _report_problems(reply: pb.StatusReply, silent: Set[int]) -> Iterator[Finding]:
+    """Report a node's problems in its own words. The nodes in `silent` are already reported as unreachable."""
+    node, connections = f"node {reply.node_id}", {each.text: each for each in reply.connection_problems}
+    for problem in reply.problems:
+        statement, advice = split_problem(problem)
+        if (connection := connections.get(problem)) is not None and connection.node_id:
+            if connection.node_id in silent and not connection.is_refusal:
+                continue
+            statement = f"its connection to node {connection.node_id} fails ({statement})"
+        yield Finding(f"{node}: {statement}", advice or f"check the log of {node}")
+
+
+def _list_peers(statuses: Sequence[NodeStatus]) -> list[pb.PeerStatus]:
+    """Return the members as the leader sees them or, if no leader responded, as each node sees them."""
+    leader = leader_of(statuses)
+    sources = statuses if leader is None else [leader]
+    return [peer for status in sources if status.reply is not None for peer in status.reply.peers]
+
+
+def _is_same_node(status: NodeStatus, peer: pb.PeerStatus) -> bool:
+    node_id = status.node_id if status.reply is None else status.reply.node_id
+    return node_id == peer.node_id if node_id else status.address == peer.address
 
 
 def _is_down(status: NodeStatus, peer: pb.PeerStatus) -> bool:
@@ -252,9 +304,8 @@ def _is_down(status: NodeStatus, peer: pb.PeerStatus) -> bool:
 
     A TLS error, a DNS error or an empty data directory needs its own advice, and so does not count.
     """
-    is_same = status.node_id == peer.node_id if status.node_id else status.address == peer.address
     has_other_cause = status.denied or _is_waiting_to_join(status) or DNS_ERROR in status.error
-    return is_same and status.reply is None and not peer.connected and not has_other_cause
+    return _is_same_node(status, peer) and status.reply is None and not peer.connected and not has_other_cause
 
 
 def _reported_leader_id(statuses: Sequence[NodeStatus]) -> int:
@@ -279,14 +330,14 @@ def _count_connected_voters(reply: pb.StatusReply | None) -> int:
     """Count the voters that a node is connected to, including itself. Returns 0 for a learner."""
     if reply is None or reply.role == "learner":
         return 0
-    return 1 + sum(peer.connected and peer.member_role in ("", "voter") for peer in reply.peers)
+    return 1 + sum(peer.connected and is_voter(peer) for peer in reply.peers)
 
 
 def _count_voters(reply: pb.StatusReply | None) -> int:
     if reply is None:
         return 1
     own = 0 if reply.role == "learner" else 1
-    return own + sum(peer.member_role in ("", "voter") for peer in reply.peers)
+    return own + sum(map(is_voter, reply.peers))
 
 
 def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
@@ -295,36 +346,34 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     reply = leader.reply if leader is not None else None
     if reply is None:
         return
-    voters = [peer for peer in reply.peers if peer.member_role in ("", "voter")]
-    away = [peer for peer in voters if not peer.connected]
-    spare = len(voters) // 2 - len(away)
+    stalled = find_stalled_nodes(statuses)
+    voters = [peer for peer in reply.peers if is_voter(peer)]
+    failed = sum(not peer.connected or peer.node_id in stalled for peer in voters) + (reply.node_id in stalled)
+    spare = len(voters) // 2 - failed
+    margin = ". Commits stop if another voter fails" if spare == 0 else ""
+    if spare > 0:
+        margin = f". The cluster can lose {format_count(spare, 'more voter')}"
     for peer in reply.peers:
         name = f"node {peer.node_id}" + (f" at {peer.address}" if peer.address else "")
-        is_down = any(_is_down(status, peer) for status in statuses)
+        more, is_grave = (margin, spare <= 0) if is_voter(peer) else ("", False)
         if not peer.connected:
-            silent = " does not respond and" if is_down else ""
-            counts = peer in voters
-            missed = (
-                f", and is missing the commits of the last {peer.lag_seconds:,.0f} s"
-                if peer.lag_seconds >= 1
-                else ""
-            )
-            if not counts:
-                more = ""
-            elif spare > 0:
-                more = f". The cluster can lose {format_count(spare, 'more voter')}"
-            else:
-                more = ". Commits stop if another voter fails"
+            silent = " does not respond and" if any(_is_down(status, peer) for status in statuses) else ""
+            missed = f", and is missing the commits of the last {peer.lag_seconds:,.0f} s"
             yield Finding(
-                f"{name}{silent} is not connected to the leader{missed}{more}",
-                "start it, or check its log. If its disk is lost, start it with an empty directory and "
-                f"--join. To remove it permanently: raftstorage member remove {peer.node_id}",
-                grave=counts and spare <= 0,
+                f"{name}{silent} is not connected to the leader{missed if peer.lag_seconds >= 1 else ''}{more}",
+                _disconnected_advice(peer, statuses),
+                grave=is_grave,
             )
         elif peer.state == "snapshot":
             yield Finding(
                 f"{name} is being sent a snapshot",
                 "wait, because the entries that it is missing are no longer in the log",
+            )
+        elif peer.node_id in stalled:
+            yield Finding(
+                f"{name} has stored no new entry for {max(peer.stall_seconds, MAX_STALL_SECONDS):,.0f} s{more}",
+                "check its disk, and whether full-sized packets from the leader reach it",
+                grave=is_grave,
             )
         elif peer.lag_seconds > MAX_LAG_SECONDS or peer.lag_entries > MAX_LAG_ENTRIES:
             yield Finding(
@@ -332,14 +381,28 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 f"for {peer.lag_seconds:.0f} s or longer",
                 "check its disk, CPU and network",
             )
-        if peer.problem and not (is_down and any(each in peer.problem for each in _UNREACHABLE_ERRORS)):
-            yield _report_problem(name, peer.problem)
     yield from _check_removed_nodes(reply, statuses)
     if reply.joint:
         yield Finding(
             "a membership change is in progress",
             "wait until a majority of both the old and the new voters has it",
         )
+
+
+def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) -> str:
+    """Return the advice for a member that the leader cannot reach. Silence does not show that it is down."""
+    own = [status for status in statuses if _is_same_node(status, peer)]
+    seen = [each for status in statuses if status.reply is not None for each in status.reply.peers]
+    if any(status.reply is not None or status.denied or _is_waiting_to_join(status) for status in own):
+        return "it is running, so check its log, and the network between it and the leader"
+    has_exited = any(status.has_exited for status in own)
+    if not has_exited and any(each.connected and each.node_id == peer.node_id for each in seen):
+        return "another node is connected to it, so check whether it hangs, and its network to the leader"
+    first = "start it, or check its log" if has_exited else "check its machine and the network"
+    return (
+        f"{first}. If its disk is lost, start it with an empty directory and --join. To remove it permanently: "
+        f"raftstorage member remove {peer.node_id}"
+    )
 
 
 def _check_removed_nodes(leader: pb.StatusReply, statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
@@ -404,20 +467,14 @@ def _check_certificates(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report unreachable nodes, the problems that nodes report themselves, clock skew and mixed versions."""
-    silent = tuple(f"{status.address}: " for status in statuses if status.reply is None)
-    leader = leader_of(statuses)
-    peers = leader.reply.peers if leader is not None and leader.reply is not None else ()
-    reached = {peer.address for peer in peers if peer.connected}
+    peers, has_leader = _list_peers(statuses), leader_of(statuses) is not None
+    silent = {peer.node_id for peer in peers for s in statuses if s.reply is None and _is_same_node(s, peer)}
     for status in statuses:
-        if status.reply is None:
-            if not any(_is_down(status, peer) for peer in peers):  # else `_check_members` reports the node
-                yield _report_unreachable(status, is_connected=status.address in reached)
-            continue
-        yield from _check_restarts(status.reply)
-        for problem in status.reply.problems:
-            if problem.startswith(silent) and any(each in problem for each in _UNREACHABLE_ERRORS):
-                continue  # the peer that it cannot reach is already reported as unreachable
-            yield _report_problem(f"node {status.reply.node_id}", problem)
+        if status.reply is not None:
+            yield from _check_restarts(status.reply)
+            yield from _report_problems(status.reply, silent)
+        elif not (has_leader and any(_is_down(status, peer) for peer in peers)):  # see `_check_members`
+            yield _report_unreachable(status, statuses)
     clocks = sorted(
         (each.reply.clock, each.name) for each in statuses if each.reply is not None and each.reply.clock
     )

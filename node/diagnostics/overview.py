@@ -27,6 +27,8 @@ CLOCK_TOLERANCE_SECONDS = 2.5
 COMMIT, LOAD, SYNC = "commit", "load", "sync"
 #: The placeholder for a value that is unknown or does not apply.
 NO_VALUE = "–"  # noqa: RUF001 - a dash as wide as a digit
+#: Replaces an address that the web console must not show, because it has no login.
+HIDDEN_ADDRESS = "see raftstorage status"
 
 
 class Column(NamedTuple):
@@ -210,15 +212,16 @@ def _latencies(reply: pb.StatusReply) -> dict[str, pb.Latency]:
 
 
 def _build_row(node_id: int, status: NodeStatus, leader: pb.StatusReply | None) -> Row:
-    name, reply = str(node_id or "?"), status.reply
+    name, address, reply = str(node_id or "?"), status.address or HIDDEN_ADDRESS, status.reply
     if reply is None:
-        return Row([name, status.address, "no answer", *[NO_VALUE] * (len(COLUMNS) - 3)], "away")
+        role, state = ("waiting", "") if status.is_pending else ("no answer", "away")
+        return Row([name, address, role, *[NO_VALUE] * (len(COLUMNS) - 3)], state)
     behind = [peer for peer in leader.peers if peer.node_id == reply.node_id] if leader is not None else []
     took = _latencies(reply)
     return Row(
         [
             name,
-            status.address,
+            address,
             reply.role,
             f"{behind[0].lag_seconds:.1f}" if behind else NO_VALUE,
             f"{behind[0].lag_entries:,}" if behind else NO_VALUE,

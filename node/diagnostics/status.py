@@ -14,6 +14,10 @@ from raftstorage.proto.util.text import sanitize_text
 
 #: The number of leading digits of a client id that are displayed.
 SHORT_ID_LENGTH = 8
+#: A voter that has stored none of its pending entries for this long does not count toward the quorum.
+MAX_STALL_SECONDS = 5.0
+#: Writes count as stopped once an entry on the leader has waited this long. The alerts use both limits.
+MAX_UNCOMMITTED_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +29,7 @@ class NodeStatus:
         denied: Access was denied, so a retry will not help.
         node_id: The id of the queried node, or 0 if only its address was known.
         age: Seconds since the node responded.
+        is_pending: The first query is still in progress, so nothing is known about the node yet.
     """
 
     address: str
@@ -33,6 +38,7 @@ class NodeStatus:
     denied: bool = False
     node_id: int = 0
     age: float = 0.0
+    is_pending: bool = False
 
     @property
     def name(self) -> str:
@@ -84,32 +90,55 @@ def leader_of(statuses: Sequence[NodeStatus]) -> NodeStatus | None:
     return max(leaders, key=lambda s: s.reply.term if s.reply is not None else 0, default=None)
 
 
+def is_voter(peer: pb.PeerStatus) -> bool:
+    return peer.member_role in ("", "voter")
+
+
+def find_stalled_nodes(statuses: Sequence[NodeStatus]) -> set[int]:
+    """Return the ids of the nodes that store no entries, according to themselves or to the leader.
+
+    Such a node may still answer heartbeats. A disconnected node is not included.
+    """
+    replies = [status.reply for status in statuses if status.reply is not None]
+    stalled = {reply.node_id for reply in replies if reply.disk_stall_seconds >= MAX_STALL_SECONDS}
+    if (leader := leader_of(statuses)) is not None and leader.reply is not None:
+        peers = leader.reply.peers
+        stalled |= {peer.node_id for peer in peers if peer.connected and peer.stall_seconds >= MAX_STALL_SECONDS}
+    return stalled
+
+
 def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
-    """Return whether there is a leader that a majority of the voters, including itself, follows."""
+    """Return whether a majority of the voters follows one leader and is not stalled.
+
+    The leader need not have responded, if its followers form a majority without it.
+    """
+    replies = [status.reply for status in statuses if status.reply is not None]
     leader = leader_of(statuses)
-    if leader is None or leader.reply is None:
+    reply = leader.reply if leader is not None else max(replies, key=lambda each: each.term, default=None)
+    if reply is None or not reply.leader_id:
         return False
-    reply = leader.reply
-    others = [peer for peer in reply.peers if peer.member_role in ("", "voter")]
-    voters = {reply.node_id} | {peer.node_id for peer in others}
-    following = {
-        s.reply.node_id
-        for s in statuses
-        if s.reply is not None
-        and s.reply.cluster_id == reply.cluster_id
-        and s.reply.leader_id == reply.node_id
-        and s.reply.term == reply.term
-    }
-    # A member that did not respond still counts if the leader is connected to it, unless its process is known to
-    # have exited. The leader may not have noticed that yet.
-    responded = {s.reply.node_id for s in statuses if s.reply is not None} | {reply.node_id}
-    exited = {s.address for s in statuses if s.has_exited}
-    following |= {
-        peer.node_id
-        for peer in others
-        if peer.connected and peer.node_id not in responded and peer.address not in exited
-    }
-    return len(following & voters) > len(voters) // 2
+    others = [peer for peer in reply.peers if is_voter(peer)]
+    voters = {peer.node_id for peer in others} | (set() if reply.role == "learner" else {reply.node_id})
+    view = (reply.cluster_id, reply.leader_id, reply.term)
+    following = {each.node_id for each in replies if (each.cluster_id, each.leader_id, each.term) == view}
+    # The other nodes may not have noticed yet that a process has exited.
+    exited = {status.address for status in statuses if status.has_exited}
+    running = {peer.node_id for peer in others if peer.connected and peer.address not in exited}
+    if leader is not None:  # a member that did not respond still counts if the leader is connected to it
+        following |= running - {each.node_id for each in replies}
+    elif reply.leader_id not in running:
+        return False
+    return len((following & voters) - find_stalled_nodes(statuses)) > len(voters) // 2
+
+
+def can_commit(statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether the cluster has a quorum, and its leader accepts writes and completes them in time."""
+    leader = leader_of(statuses)
+    reply = leader.reply if leader is not None else None
+    is_blocked = reply is not None and (
+        reply.is_out_of_space or reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS
+    )
+    return has_quorum(statuses) and not is_blocked
 
 
 def class_name(record: bytes) -> str:

@@ -7,7 +7,7 @@ from contextlib import aclosing
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.node.datadir.disk_space import DiskWatcher
+from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.embedded.service import LocalService
 from raftstorage.node.membership.members import MembershipManager
@@ -51,6 +51,7 @@ class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
             sessions=self._metrics.connected_sessions,
             problems=lambda: [*members.problems(), *filter(None, [disk.problem()])],
             disk=lambda: (disk.gauge.space.free, disk.gauge.reserve),
+            is_out_of_space=lambda: disk.level is not SpaceLevel.AMPLE,
             services={0: storage},
             memory=self._metrics.memory_bytes,
         )

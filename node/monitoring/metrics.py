@@ -26,6 +26,7 @@ from prometheus_client.registry import Collector
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
 from raftstorage.node.diagnostics.findings import recent_unplanned_starts
 from raftstorage.node.diagnostics.overview import COMMIT, LOAD, SYNC
+from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.monitoring.database_metrics import DatabaseCollector, DatabaseSample
 from raftstorage.node.monitoring.http import start_http_server
@@ -256,9 +257,27 @@ class NodeMetrics:
         )
         self.spare_voters = Gauge(
             name + "spare_voters",
-            "Number of further voters, among those this node can reach, that can fail without losing the quorum",
+            "Number of further voters that can fail without losing the quorum. Unreachable and stalled voters "
+            "count as failed",
             registry=registry,
         )
+        self.disk_stall = Gauge(
+            name + "disk_stall_seconds",
+            "Time for which a log write has been pending without any write completing",
+            registry=registry,
+        )
+        self.uncommitted_age = Gauge(
+            name + "uncommitted_age_seconds",
+            "Age of the oldest log entry that is not committed and applied yet, or 0 if there is none",
+            registry=registry,
+        )
+        self.tick_age = Gauge(
+            name + "tick_age_seconds",
+            "Time since the event loop's last periodic tick, which grows while the loop is blocked",
+            registry=registry,
+        )
+        self.tick_age.set_function(lambda: time.monotonic() - self._last_tick)
+        self._last_tick = time.monotonic()
         self.role_changes = Counter(
             name + "role_changes", "Changes of this node's Raft role, term or known leader", registry=registry
         )
@@ -388,7 +407,9 @@ class NodeMetrics:
         self.commit_index.set_function(lambda: driver.commit_index)
         self.applied_index.set_function(lambda: driver.applied_index)
         self.voters.set_function(lambda: len(driver.membership.voters))
-        self.spare_voters.set_function(lambda: _count_spare_voters(driver, connected))
+        self.spare_voters.set_function(lambda: count_spare_voters(driver, connected))
+        self.disk_stall.set_function(lambda: driver.stall_seconds(driver.node_id))
+        self.uncommitted_age.set_function(lambda: driver.uncommitted_seconds)
         self.database_bytes.set_function(partial(_engine_size, driver, 0))
         self.objects.set_function(partial(_engine_size, driver, 1))
         self.log_bytes.set_function(lambda: driver.log_bytes)
@@ -474,7 +495,8 @@ class NodeMetrics:
             self.synced(sync_seconds, 1)
             self.applied_batch(apply_seconds, 1)
         self.loop_lag_seconds.observe(seconds)
-        if self._stalls.record_lag(seconds, time.monotonic()):
+        self._last_tick = time.monotonic()
+        if self._stalls.record_lag(seconds, self._last_tick):
             self.loop_stalls.inc()
 
     def role_changed(self) -> None:
@@ -532,10 +554,12 @@ class NodeMetrics:
             self._server = None
 
 
-def _count_spare_voters(driver: Driver, connected: Callable[[int], bool]) -> int:
+def count_spare_voters(driver: Driver, connected: Callable[[int], bool]) -> int:
+    """Return how many more voters can fail, which is negative without a quorum. Stalled voters count as failed."""
     membership = driver.membership
     reached = {node for node in membership.ids if node == driver.node_id or connected(node)}
-    return spare_voters(membership.configurations, reached) if membership.ids else 0
+    working = {node for node in reached if driver.stall_seconds(node) < MAX_STALL_SECONDS}
+    return spare_voters(membership.configurations, working) if membership.ids else 0
 
 
 def _engine_size(driver: Driver, which: int) -> float:

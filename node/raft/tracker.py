@@ -23,6 +23,7 @@ class PeerProgress:
         next: The index of the next entry to send.
         match: The highest index known to be durable on the peer.
         silent_ticks: Ticks since the peer's last response, or since tracking began.
+        stalled_ticks: Consecutive ticks in which the peer was missing entries and acknowledged none.
         has_responded: Whether the peer has responded to this leader.
         inflight: The last index and size in bytes of each unacknowledged, non-empty APPEND. The entries are
             not kept: a retransmission reads them from the log again.
@@ -32,11 +33,17 @@ class PeerProgress:
     match: int = 0
     state: ProgressState = ProgressState.PROBE
     silent_ticks: int = 0
+    stalled_ticks: int = 0
     has_responded: bool = False
     probe_sent: bool = False
     sent_commit: int = 0
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
     inflight_bytes: int = 0
+
+    def tick(self, last_index: int) -> None:
+        """Advance the timers by one tick. `last_index` is the end of the leader's log."""
+        self.silent_ticks += 1
+        self.stalled_ticks = self.stalled_ticks + 1 if self.match < last_index else 0
 
     def record_response(self) -> None:
         """Record that the peer responded in the current term."""
@@ -66,7 +73,8 @@ class PeerProgress:
 
     def record_ack(self, index: int) -> None:
         """Record that the peer has durably stored all entries up to `index`."""
-        self.match = max(self.match, index)
+        if index > self.match:
+            self.match, self.stalled_ticks = index, 0
         self.next = max(self.next, self.match + 1)
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]

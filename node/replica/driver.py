@@ -399,8 +399,10 @@ class Driver(DriverView):
         self._tick_handle = self._loop.call_at(self._tick_due, self._tick)
 
     def _tick(self) -> None:
+        now = self._loop.time()
         if self._observer is not None:
-            self._observer.lagged(max(0.0, self._loop.time() - self._tick_due))
+            self._observer.lagged(max(0.0, now - self._tick_due))
+        self._uncommitted.sample(now, self._core.last_index, self.databases.applied_index)
         self._reads.tick()
         try:
             self._core.tick()

@@ -17,6 +17,7 @@ from raftstorage.node.replica.admission import Amount, PendingIO
 from raftstorage.node.replica.apply import Applier
 from raftstorage.node.replica.log_writer import DurableLog
 from raftstorage.node.replica.retention import needed_index
+from raftstorage.node.replica.uncommitted import UncommittedAge
 
 #: A leader hears from each follower many times per second. A follower that is silent for this long is hung or
 #: unreachable.
@@ -143,6 +144,7 @@ class DriverView(Listeners):
         #: The open `DatabaseDriver` of each database, by number. They are notified after the listeners above.
         self.views: dict[int, Listeners] = {}
         self._after_apply: list[Callable[[], None]] = []
+        self._uncommitted = UncommittedAge()
 
     def call_after_apply(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the next entries are applied, whichever database they are for."""
@@ -203,10 +205,21 @@ class DriverView(Listeners):
         """The index of the log's first entry. Older entries have been compacted."""
         return self._wal.first_index()
 
+    def stall_seconds(self, node: int) -> float:
+        """Return how long a node has had entries to store without storing any.
+
+        For this node, that is the time since a pending log write last made progress. For a peer, only the leader
+        knows it, and a network that loses the entries has the same effect as a stalled disk.
+        """
+        if node == self.node_id:
+            return self._core.outbox.stalled_ticks * self._tick_seconds
+        follower = self._core.peers.get(node)
+        return 0.0 if follower is None else follower.stalled_ticks * self._tick_seconds
+
     @property
-    def is_disk_stalled(self) -> bool:
-        """Whether a log write has been pending for two election timeouts without any write completing."""
-        return self._core.is_disk_stalled
+    def uncommitted_seconds(self) -> float:
+        """The age of the oldest log entry that is not committed and applied yet, or 0 if there is none."""
+        return self._uncommitted.seconds if self.last_index > self.applied_index else 0.0
 
     @property
     def log_bytes(self) -> int:

@@ -154,6 +154,8 @@ class StatusSources:
         sessions: The number of connected clients.
         lag: The lag of a follower with the given match index. Only used on the leader.
         problems: Descriptions of the node's current problems.
+        connection_problems: Those of the problems that concern a peer.
+        is_out_of_space: Whether this node, as the leader, rejects writes for lack of disk space.
         transfer: The received and total bytes of an incoming snapshot.
         disk: The free disk space and the disk reserve, in bytes.
         activity: The node's recent activity.
@@ -168,6 +170,8 @@ class StatusSources:
     sessions: Callable[[], int] = lambda: 0
     lag: Callable[[int], Lag] = lambda match: Lag(0, 0, 0, 0.0)
     problems: Callable[[], Sequence[str]] = lambda: ()
+    connection_problems: Callable[[], Sequence[pb.ConnectionProblem]] = lambda: ()
+    is_out_of_space: Callable[[], bool] = lambda: False
     transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)
     disk: Callable[[], tuple[int, int]] = lambda: (0, 0)
     activity: Callable[[], pb.Activity] = pb.Activity
@@ -232,6 +236,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             level=membership.level,
             joint=membership.is_joint,
             problems=self._problems(caller),
+            connection_problems=() if caller.is_scoped else self._sources.connection_problems(),
+            disk_stall_seconds=driver.stall_seconds(driver.node_id),
+            uncommitted_seconds=driver.uncommitted_seconds,
+            is_out_of_space=driver.role is Role.LEADER and self._sources.is_out_of_space(),
             disk_free_bytes=free,
             disk_reserve_bytes=reserve,
             snapshot=pb.Transfer(bytes=received, total_bytes=total),
@@ -273,6 +281,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 connected=self._sources.connected(peer.node_id),
                 match_index=peer.match_index,
                 state=peer.state,
+                stall_seconds=driver.stall_seconds(peer.node_id),
                 member_role=member.role.value if member is not None else "",
             )
             if driver.role is Role.LEADER and peer.is_known:

@@ -127,7 +127,7 @@ class ClusterMonitor:
         new = {}
         for member in members.items() - self._pollers.keys():
             new[member] = asyncio.Event()
-            self._record_status(NodeStatus(member[1], None, "it has not responded yet", node_id=member[0]))
+            self._record_status(NodeStatus(member[1], None, node_id=member[0], is_pending=True))
             asking = self._poll(*member, new[member])
             self._pollers[member] = self._loop.create_task(asking, context=self._context)
         with suppress(TimeoutError):
@@ -161,7 +161,7 @@ def _redact(status: NodeStatus) -> NodeStatus:
         return replace(status, address="", error=status.error.partition(":")[0])
     reply = pb.StatusReply()
     reply.CopyFrom(status.reply)
-    for name in ("history", "past", "given_up", "problems"):
+    for name in ("history", "past", "given_up", "problems", "connection_problems"):
         reply.ClearField(name)
     if status.reply.problems:
         reply.problems.append(

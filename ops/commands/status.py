@@ -25,7 +25,7 @@ def status(
 ) -> None:
     """Show the state of every node, any problems, and how to fix them.
 
-    The cluster is healthy, degraded or unavailable. Exits with status 1 if it is unavailable (has no quorum).
+    The cluster is healthy, degraded or unavailable. Exits with status 1 if it is unavailable (cannot commit).
     """
     statuses = status_module.query_cluster(addresses, timeout)
     if as_json:

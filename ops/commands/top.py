@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.node.diagnostics.overview import Overview, build_overview
-from raftstorage.node.diagnostics.status import NodeStatus, has_quorum
+from raftstorage.node.diagnostics.status import NodeStatus, can_commit
 from raftstorage.ops.admin.status import HEALTH_STYLES, ClusterPoller
 from raftstorage.ops.options import NodeAddresses, NodeTimeout
 from raftstorage.ops.terminal import NON_TERMINAL_WIDTH, cli_command
@@ -52,14 +52,14 @@ def top_command(
 ) -> None:
     """Show a live view of nodes, rates, latencies and events. Press q or Ctrl-C to quit.
 
-    Exits with status 1 if there is no quorum.
+    Exits with status 1 if the cluster is unavailable.
     """
     if not top(addresses, timeout, Console(), once=once):
         raise typer.Exit(1)
 
 
 def top(addresses: str | None, timeout: float, console: Console, *, once: bool) -> bool:
-    """Show the cluster until q or Ctrl-C is pressed, and return whether it had a quorum at the last refresh.
+    """Show the cluster until q or Ctrl-C is pressed, and return whether it could commit at the last refresh.
 
     Prints a single frame if `once` is set or the output is not a terminal. Raises ValueError for a malformed
     address.
@@ -71,7 +71,7 @@ def top(addresses: str | None, timeout: float, console: Console, *, once: bool) 
                 console.width = NON_TERMINAL_WIDTH
             statuses = cluster.poll(timeout, activity=True)
             console.print(_render_frame(build_overview(statuses, time.time()), console, MAX_PRINTED_EVENTS))
-            return has_quorum(statuses)
+            return can_commit(statuses)
         with (
             suppress(KeyboardInterrupt),
             _quit_key_reader() as pressed,
@@ -84,7 +84,7 @@ def top(addresses: str | None, timeout: float, console: Console, *, once: bool) 
                 )
                 if pressed(REFRESH_SECONDS):
                     break
-    return has_quorum(statuses)
+    return can_commit(statuses)
 
 
 def _render_frame(view: Overview, console: Console, max_events: int) -> RenderableType:

@@ -14,7 +14,7 @@ groups:
                 and max by (namespace, job) (up) == 0
           )
             unless max by (namespace, job) (raftstorage_node_term)
-        for: 5m
+        for: 2m
         labels: {severity: critical}
         annotations:
           summary: Prometheus cannot scrape any node of {{ $labels.job }}.
@@ -30,6 +30,33 @@ groups:
         annotations:
           summary: Cluster {{ $labels.job }} has no leader, so nothing can be committed.
           runbook: docs/operations/alerts.md#raftstoragenoleader
+
+      - alert: RaftStorageCommitsStalled
+        # Look for the absence of a working leader, so that a change of leader does not restart the timer.
+        expr: |
+          sum by (namespace, job) (raftstorage_node_role{role!="learner"}) > 0
+            unless on (namespace, job) (
+              raftstorage_node_role{role="leader"} == 1
+                unless on (namespace, job, instance) (
+                  raftstorage_node_uncommitted_age_seconds >= 10
+                    or raftstorage_node_tick_age_seconds >= 10
+                    or raftstorage_node_spare_voters < 0
+                )
+            )
+            unless on (namespace, job) ALERTS{alertname="RaftStorageNoLeader", alertstate="firing"}
+        for: 90s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} does not complete commits.
+          runbook: docs/operations/alerts.md#raftstoragecommitsstalled
+
+      - alert: RaftStorageDiskStalled
+        expr: raftstorage_node_disk_stall_seconds >= 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No log write has completed on {{ $labels.instance }} for {{ $value | humanizeDuration }}.
+          runbook: docs/operations/alerts.md#raftstoragediskstalled
 
       - alert: RaftStorageNoSpareVoter
         # Prefer the leader's count: only the leader detects hung followers, whose connections stay open.

@@ -8,9 +8,9 @@ tests:
     input_series:
       - {series: 'raftstorage_node_term{namespace="db", job="objects", instance="a"}', values: '3x10 stale'}
     alert_rule_test:
-      - {alertname: RaftStorageDown, eval_time: 14m, exp_alerts: []}
+      - {alertname: RaftStorageDown, eval_time: 12m, exp_alerts: []}
       - alertname: RaftStorageDown
-        eval_time: 17m
+        eval_time: 13m
         exp_alerts:
           - exp_labels: {severity: critical, namespace: db, job: objects}
             exp_annotations:
@@ -64,6 +64,7 @@ tests:
             exp_annotations:
               summary: Cluster objects has no leader, so nothing can be committed.
               runbook: docs/operations/alerts.md#raftstoragenoleader
+      - {alertname: RaftStorageCommitsStalled, eval_time: 9m, exp_alerts: []}
       - {alertname: RaftStorageNoSpareVoter, eval_time: 19m, exp_alerts: []}
       - alertname: RaftStorageNoSpareVoter
         eval_time: 21m
@@ -79,6 +80,42 @@ tests:
             exp_annotations:
               summary: No node of objects can reach member 2.
               runbook: docs/operations/alerts.md#raftstoragemembermissing
+
+  - name: writes stop at minute 5 in four ways; one cluster has only a deposed leader with old entries
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_role{job="waits", instance="a", role="leader"}', values: '1x9'}
+      - {series: 'raftstorage_node_uncommitted_age_seconds{job="waits", instance="a"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="disks", instance="a", role="leader"}', values: '1x9'}
+      - {series: 'raftstorage_node_spare_voters{job="disks", instance="a"}', values: '1x4 -1x4'}
+      - {series: 'raftstorage_node_disk_stall_seconds{job="disks", instance="b"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="blocked", instance="a", role="leader"}', values: '1x9'}
+      - {series: 'raftstorage_node_tick_age_seconds{job="blocked", instance="a"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="flaps", instance="a", role="leader"}', values: '1x5 0 1 0 1'}
+      - {series: 'raftstorage_node_role{job="flaps", instance="a", role="follower"}', values: '0x5 1 0 1 0'}
+      - {series: 'raftstorage_node_uncommitted_age_seconds{job="flaps", instance="a"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="deposed", instance="a", role="leader"}', values: '1x9'}
+      - {series: 'raftstorage_node_tick_age_seconds{job="deposed", instance="a"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="deposed", instance="b", role="leader"}', values: '0x4 1x4'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="RaftStorageCommitsStalled", alertstate="firing"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{job="waits"}', value: 1}
+          - {labels: '{job="disks"}', value: 1}
+          - {labels: '{job="blocked"}', value: 1}
+          - {labels: '{job="flaps"}', value: 1}
+    alert_rule_test:
+      - alertname: RaftStorageCommitsStalled
+        eval_time: 6m
+        exp_alerts: []
+      - alertname: RaftStorageDiskStalled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: disks, instance: b}
+            exp_annotations:
+              summary: No log write has completed on b for 1m 10s.
+              runbook: docs/operations/alerts.md#raftstoragediskstalled
 
   - name: one follower hangs, and the other one does not know
     interval: 1m

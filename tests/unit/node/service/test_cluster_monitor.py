@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from raftstorage.node.diagnostics.overview import HIDDEN_ADDRESS
 from raftstorage.node.service import cluster_monitor
 from raftstorage.node.service.cluster_monitor import ClusterMonitor
 from raftstorage.proto import admin_pb2 as pb
@@ -109,7 +110,8 @@ def test_a_hung_or_failing_node_delays_no_other_node(monkeypatch: pytest.MonkeyP
     async def work(watcher: ClusterMonitor, others: FakePeers) -> None:
         others.silent, others.refuse = {"n2:7441"}, {"n3:7441"}
         seen = json.loads(await watcher.get_document())
-        assert [row["cells"][2] for row in seen["rows"]] == ["leader", "no answer", "no answer"]
+        assert [row["cells"][2] for row in seen["rows"]] == ["leader", "waiting", "no answer"]
+        assert [each["advisory"] for each in seen["findings"] if "n2:7441" in each["text"]] == [True]
         others.refuse.clear()
         await until(lambda: others.connections["n3:7441"] > 1)
         async with asyncio.timeout(60):
@@ -146,7 +148,7 @@ def test_without_details_the_document_has_only_numbers(monkeypatch: pytest.Monke
         document = json.loads(text)
         assert document["title"] == "node 1 leads, term 4"
         assert [row["cells"][:3] for row in document["rows"]] == [
-            ["1", "", "leader"], ["2", "", "follower"], ["3", "", "no answer"],
+            ["1", HIDDEN_ADDRESS, "leader"], ["2", HIDDEN_ADDRESS, "follower"], ["3", HIDDEN_ADDRESS, "no answer"],
         ]  # fmt: skip
         found = [each["text"] for each in document["findings"]]
         assert "node 3 does not respond (UNAVAILABLE)" in found

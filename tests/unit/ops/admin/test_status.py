@@ -65,13 +65,15 @@ def dead(node_id: int) -> NodeStatus:
 def test_tls_advice_addresses_the_side_that_is_not_trusted(reason: str, advice: str) -> None:
     refused = NodeStatus(ADDRESSES[3], None, f"UNAUTHENTICATED: {reason}", denied=True)
     for statuses in ([refused], [node(1, "leader", 1), node(2, "follower", 1), refused]):
+        if len(statuses) > 1 and "rejected this" in reason:
+            advice = "other nodes accept this certificate, so check this node's clock"
         report = [finding for finding in diagnose(statuses) if "respond" in finding.text]
         assert report and all(finding.advice.startswith(advice) for finding in report)
 
 
 def test_nodes_that_all_changed_address_are_advised_to_rejoin() -> None:
     lost = [node(number, "candidate", 0, connected=False) for number in ADDRESSES]
-    assert diagnose(lost)[0].advice.endswith("start the voters that are down")
+    assert diagnose(lost)[0].advice.endswith("so check the network between them")
     moved = [replace(status, address=f"new-{at}:1") for at, status in enumerate(lost)]
     assert diagnose(moved)[0].advice.endswith("restart all nodes except new-0:1 with --join new-0:1")
 
@@ -250,13 +252,14 @@ def test_a_dead_node_is_not_reported_again_for_each_peer() -> None:
     for status in statuses[:2]:
         assert status.reply is not None
         status.reply.problems.append(f"{ADDRESSES[3]}: {reason}")
+        status.reply.connection_problems.add(text=status.reply.problems[0], node_id=3)
         status.reply.peers[-1].connected = False
     assert [finding.text.partition(" (")[0] for finding in diagnose(statuses)] == [
         f"node 3 at {ADDRESSES[3]} does not respond and is not connected to the leader. Commits stop if "
         "another voter fails"
     ]
     assert statuses[0].reply is not None
-    statuses[0].reply.problems[0] = f"{ADDRESSES[3]}: node 3 came with another directory"
+    statuses[0].reply.connection_problems[0].is_refusal = True
     assert len(diagnose(statuses)) == 2
 
 
@@ -413,10 +416,12 @@ def test_problems_that_a_node_reports_become_findings() -> None:
     assert leader.reply is not None
     leader.reply.problems.append(format_problem("its disk is nearly full", "make room"))
     leader.reply.problems.append("db2:7441: handshake failed: wrong version")
+    leader.reply.connection_problems.add(text=leader.reply.problems[-1], node_id=2, is_refusal=True)
     assert advice(leader, node(2, "follower", 1), node(3, "follower", 1)) == [
         ("node 1: its disk is nearly full\n  -> make room", False),
         (
-            "node 1: cannot connect to db2:7441 (handshake failed: wrong version)\n  -> check the log of node 1",
+            "node 1: its connection to node 2 fails (db2:7441: handshake failed: wrong version)\n"
+            "  -> check the log of node 1",
             False,
         ),
     ]
