@@ -8,6 +8,7 @@ from functools import partial
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import UNRECORDED, Ancestry, Position, Presence, compare, compare_epochs
@@ -15,9 +16,7 @@ from raftstorage.proto.epochs import UNRECORDED, Ancestry, Position, Presence, c
 
 def read_position(cluster: Cluster) -> Position:
     """Return the position that includes every commit and pack before this call. See `Cluster.read_point`."""
-    call = Call("read_barrier", pb.ReadBarrier(with_position=True))
-    point = cluster.read(call, leader_first=True).read_point
-    return Position.from_message(point.position)._replace(last_tid=point.last_tid)
+    return read_fill_state(cluster).position
 
 
 def find_in_cluster(cluster: Cluster, tid: bytes) -> Presence:

@@ -41,6 +41,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "restore": CommandEntry("restore:restore", "Restore a backup, optionally to a point in time."),
         "import": CommandEntry("import_export:import_", "Import a Data.fs or another ZODB storage."),
         "export": CommandEntry("import_export:export", "Export to a Data.fs or another ZODB storage."),
+        "end-copy": CommandEntry("import_export:end_copy", "Declare an import or restore finished."),
     },
     "Manage a cluster": {
         "database": CommandEntry("databases:database_app", "Create, list, rename and drop named databases."),
@@ -113,6 +114,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "blobs offload s3://bucket/site --from db1:7441 --after 1d --min-size 64K --follow",
         "blobs verify s3://bucket/site --from db1:7441",
     ),
+    "end-copy": ("end-copy db1:7441/shop",),
     "keep-garbage": ("keep-garbage db1:7441",),
     "unsubscribe": ("unsubscribe s3://bucket/shop --database db1:7441",),
     "certs": ("certs init", "certs issue admin --role operator", "certs issue shop --role writer/shop"),

@@ -76,7 +76,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class Request(_message.Message):
     STAND_FIELD_NUMBER: _ClassVar[int]
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
+    SET_FILLING_FIELD_NUMBER: _ClassVar[int]
     HOLD_WRITERS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     RESERVE_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +137,7 @@ class Request(_message.Message):
     stand: Stand
     leave: Leave
     keep_garbage: KeepGarbage
+    set_filling: SetFilling
     hold_writers: HoldWriters
     tier: Tier
     reserve: Reserve
@@ -143,7 +145,7 @@ class Request(_message.Message):
     check_blob_store: CheckBlobStore
     report_loads: ReportLoads
     get_warm_list: GetWarmList
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
     __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier", "warm_list")
@@ -592,7 +594,7 @@ class ReadBarrier(_message.Message):
     def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ..., witnesses: _Optional[_Iterable[int]] = ..., term_only: _Optional[bool] = ...) -> None: ...
 
 class ReadPoint(_message.Message):
-    __slots__ = ("last_tid", "databases", "position", "node_id", "leader")
+    __slots__ = ("last_tid", "databases", "position", "filled_to", "node_id", "leader")
     class DatabasesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -603,14 +605,16 @@ class ReadPoint(_message.Message):
     LAST_TID_FIELD_NUMBER: _ClassVar[int]
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
+    FILLED_TO_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     last_tid: bytes
     databases: _containers.ScalarMap[str, bytes]
     position: Position
+    filled_to: bytes
     node_id: int
     leader: Leader
-    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., node_id: _Optional[int] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ...) -> None: ...
+    def __init__(self, last_tid: _Optional[bytes] = ..., databases: _Optional[_Mapping[str, bytes]] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., node_id: _Optional[int] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ...) -> None: ...
 
 class Position(_message.Message):
     __slots__ = ("last_tid", "pack_steps", "epochs")
@@ -777,6 +781,16 @@ class Pack(_message.Message):
 class KeepGarbage(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class SetFilling(_message.Message):
+    __slots__ = ("is_filling", "last_tid", "following")
+    IS_FILLING_FIELD_NUMBER: _ClassVar[int]
+    LAST_TID_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWING_FIELD_NUMBER: _ClassVar[int]
+    is_filling: bool
+    last_tid: bytes
+    following: bytes
+    def __init__(self, is_filling: _Optional[bool] = ..., last_tid: _Optional[bytes] = ..., following: _Optional[bytes] = ...) -> None: ...
 
 class PackProgress(_message.Message):
     __slots__ = ()
@@ -1447,7 +1461,7 @@ class OidRange(_message.Message):
     def __init__(self, first: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "leader_id", "keep_garbage", "tier", "joint", "catalog", "database")
+    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "leader_id", "keep_garbage", "set_filling", "tier", "joint", "catalog", "database")
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ALLOCATE_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
@@ -1461,6 +1475,7 @@ class Command(_message.Message):
     STAND_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
+    SET_FILLING_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
     CATALOG_FIELD_NUMBER: _ClassVar[int]
@@ -1478,11 +1493,12 @@ class Command(_message.Message):
     stand: StandCommand
     leader_id: bytes
     keep_garbage: KeepGarbage
+    set_filling: SetFilling
     tier: TierCommand
     joint: JointCommand
     catalog: CatalogCommand
     database: int
-    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
+    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep")
@@ -1533,20 +1549,22 @@ class CatalogCommand(_message.Message):
     def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ...) -> None: ...
 
 class PackCommand(_message.Message):
-    __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked", "closes_gap")
+    __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked", "closes_gap", "is_gap")
     PACK_ID_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COLLECT_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     UNLESS_MARKED_FIELD_NUMBER: _ClassVar[int]
     CLOSES_GAP_FIELD_NUMBER: _ClassVar[int]
+    IS_GAP_FIELD_NUMBER: _ClassVar[int]
     pack_id: bytes
     tid: bytes
     collect: bool
     since: int
     unless_marked: bool
     closes_gap: bool
-    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ..., unless_marked: _Optional[bool] = ..., closes_gap: _Optional[bool] = ...) -> None: ...
+    is_gap: bool
+    def __init__(self, pack_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., collect: _Optional[bool] = ..., since: _Optional[int] = ..., unless_marked: _Optional[bool] = ..., closes_gap: _Optional[bool] = ..., is_gap: _Optional[bool] = ...) -> None: ...
 
 class SubscribeCommand(_message.Message):
     __slots__ = ("subscribe", "stamp", "owner")

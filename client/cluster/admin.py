@@ -22,6 +22,7 @@ from raftstorage.proto.tids import Z64, resolve_now, tid_to_seconds, timestamp_t
 
 from . import gc_marker
 from .cluster import Cluster
+from .filling import read_fill_state
 
 #: The interval between polls of a running pack is POLL_FRACTION of the time elapsed so far, within these bounds.
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.01, 1.0
@@ -83,7 +84,9 @@ def pack(
         return pb.PackState(phase=DONE)  # the database is empty
     tid = min(last, resolve_now(tid, last, now))
     is_marked = gc_marker.is_or_was_marked(cluster)
-    if is_marked:
+    if is_marked and read_fill_state(cluster).is_filling:
+        gc_marker.store_mark(cluster)  # a transaction would end the copy
+    elif is_marked:
         # Set the mark again in case it was undone, because this pack removes the old revisions that have it.
         gc_marker.renew_mark(cluster)
     request = pb.Pack(pack_id=os.urandom(16), tid=tid, collect=collect, clock=timestamp_tid(now))

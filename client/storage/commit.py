@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 import threading
 import time
@@ -14,20 +13,19 @@ from weakref import WeakValueDictionary
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.routing.retry import error_after_send
 
-from ..cluster import admin
+from ..cluster import Cluster
+from ..cluster.filling import require_complete
 from ..cluster.joint import resolve_joint_outcome
 from ..cluster.replicas import ROLLED_BACK_MESSAGE
 from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
-from .gaps import PACKED_STATUSES, find_unrecorded_gap
+from .gaps import PACKED_STATUSES, end_copy, record_open_gap
 from .guards import check_commit_snapshot
 from .multidb import check_distinct_clusters
 from .reservations import begin_commit, record_lost_attempt
 from .restore import restore_all
 from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction, VoteTurnedBack
 from .vote_wait import wait_for_turn
-
-log = logging.getLogger(__name__)
 
 #: A thread that has waited this long for the commit lock first checks that there is a leader. This is also the
 #: minimum timeout of that check.
@@ -158,18 +156,9 @@ class Committer:
         """Record the end of a gap after a run of packed transactions."""
         if is_packed == self._is_in_gap:
             return
-        cluster = self._storage.cluster
-        if not is_packed and (gap_end := find_unrecorded_gap(cluster)):
-            admin.record_gap(cluster, gap_end)
+        if not is_packed:
+            record_open_gap(self._storage.cluster)
         self._is_in_gap = is_packed
-
-    def end_copy(self) -> None:
-        """Record the gap of a copy that has ended with a packed transaction."""
-        try:
-            self._track_gap(is_packed=False)
-        except ClusterError as error:
-            self._is_in_gap = False
-            log.warning("cannot record the end of a gap in the copied history: %s", error)
 
     def _require_leader(self, waited: float) -> None:
         """Raise ClientDisconnected if there is no leader. Threads later in the queue then fail immediately."""
@@ -311,7 +300,11 @@ class Committer:
         if self._phase is not None:
             check_not_nested(self._owner)
         with self._commit_lock, zodb_errors():
-            restore_all(self._storage.cluster, other, progress, self._storage.delivery_timeout)
+            if isinstance(source := getattr(other, "cluster", None), Cluster):
+                require_complete(source)
+            last = restore_all(self._storage.cluster, other, progress, self._storage.delivery_timeout)
+            if last and not getattr(other, "_is_partial", False):  # `import` takes the last step itself
+                end_copy(self._storage.cluster, last)
 
     def require_writable(self) -> None:
         """Raise ReadOnlyError if the storage is read-only."""

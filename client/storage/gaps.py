@@ -1,4 +1,4 @@
-"""Gaps in copied history.
+"""Gaps in copied history, and the last step of a copy.
 
 A transaction with the packed status comes from a source that lacks earlier revisions. The nodes refuse reads
 inside a run of such transactions. A copy reports the end of each run, so that the next copy does not extend it.
@@ -6,11 +6,12 @@ inside a run of such transactions. A copy reports the end of each run, so that t
 
 from __future__ import annotations
 
-from raftstorage.proto import HISTORY_LEVEL
+from raftstorage.proto import FILLING_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
-from ..cluster import Call, Cluster
+from ..cluster import Call, Cluster, admin
+from ..cluster.filling import end_filling, read_fill_state
 
 PACKED_STATUSES = ("p", b"p")
 
@@ -22,7 +23,15 @@ def read_latest_headers(cluster: Cluster, count: int) -> pb.TransactionHeads:
     return cluster.read(Call("transaction_log", pb.TransactionLog(count=count, at_least=last)), last).heads
 
 
-def find_unrecorded_gap(cluster: Cluster) -> bytes:
-    """Return the last tid if it may be the end of a gap that a copy has not recorded, or else b""."""
-    heads = read_latest_headers(cluster, 1)
-    return next((each.tid for each in heads.transactions if each.status == b"p" and each.tid > heads.packed), b"")
+def record_open_gap(cluster: Cluster, before: bytes = MAX_TID) -> None:
+    """Report that the latest transaction, if it precedes `before`, ends the gap that a copy has left open."""
+    state = read_fill_state(cluster)
+    is_unknown = cluster.limits.level < FILLING_LEVEL  # an older node does not say, but ignores a needless report
+    if Z64 < state.position.last_tid < before and (is_unknown or not state.is_complete):
+        admin.record_gap(cluster, state.position.last_tid)
+
+
+def end_copy(cluster: Cluster, last: bytes) -> None:
+    """Take the last step of a copy that ends with the transaction `last`, unless later transactions exist."""
+    record_open_gap(cluster, next_tid(last))
+    end_filling(cluster, last)

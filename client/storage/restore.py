@@ -25,11 +25,11 @@ from raftstorage.client.routing.retry import (
 from raftstorage.proto import PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-from ..cluster import Call, Cluster, admin
+from ..cluster import Call, Cluster
 from ..cluster.loop import Waiter
 from .blob_staging import BlobCopier
 from .errors import record_too_large, transaction_too_large
-from .gaps import PACKED_STATUSES, find_unrecorded_gap
+from .gaps import PACKED_STATUSES, record_open_gap
 from .tpc import MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS, build_header
 
 WINDOW_TRANSACTIONS = 64
@@ -54,13 +54,14 @@ def restore_all(
     progress: Callable[[int, int], object] | None,
     delivery_timeout: float,
     following: bytes = b"",
-) -> None:
-    """Commit all transactions of the storage `other` with their original tids and their blobs.
+) -> bytes:
+    """Commit all transactions of the storage `other` with their tids and blobs, and return the last tid or b"".
 
     For `following`, see the Transaction message in storage.proto. If an error occurs, all transactions before the
     failing one have been restored.
 
-    Gaps are recorded as `gaps.py` describes. A secondary site learns about gaps from its replicator instead.
+    The caller takes the last step of the copy, `gaps.end_copy`. Gaps are recorded as `gaps.py` describes. A
+    secondary site learns about both from its replicator instead.
 
     Raises:
         RequestRefused: The cluster refused a transaction. The message includes its tid.
@@ -75,7 +76,7 @@ def restore_all(
     blobs = BlobCopier(cluster, other)
     done = volume = 0
     last = b""
-    gap_end = b"" if following else find_unrecorded_gap(cluster)
+    may_be_in_gap = True  # an interrupted copy may have left a gap open
 
     def finish_oldest() -> None:
         nonlocal done, volume, last
@@ -95,14 +96,13 @@ def restore_all(
         except Exception as error:
             source_error = error
             break
-        if transaction.status in PACKED_STATUSES and not following:
-            gap_end = max(gap_end, restore.tid)
-        elif b"" < gap_end < restore.tid:
+        is_packed = transaction.status in PACKED_STATUSES
+        if may_be_in_gap and not (is_packed or following):
             # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
             while window:
                 finish_oldest()
-            admin.record_gap(cluster, gap_end)
-            gap_end = b""
+            record_open_gap(cluster, restore.tid)
+        may_be_in_gap = is_packed
         window.append(restore)
         sender.send_new()
         while not sender.has_capacity():
@@ -113,8 +113,7 @@ def restore_all(
         cluster.invalidations.wait_for(last, delivery_timeout)
     if source_error is not None:
         raise source_error
-    if gap_end:
-        admin.record_gap(cluster, gap_end)
+    return last
 
 
 class _Sender:

@@ -557,8 +557,20 @@ def _check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         for finding in (
             *_check_subscribers(database.copies, reply.clock, option),
             *_check_site(database, reply.clock, location, option),
+            *_check_filling(database, option),
         ):
             yield replace(finding, text=f"database {name}: {finding.text}") if option else finding
+
+
+def _check_filling(database: pb.DatabaseStatus | pb.StatusReply, option: str) -> Iterator[Finding]:
+    if database.filled_to:
+        is_incomplete = database.filled_to < database.last_tid
+        yield Finding(
+            "the database is being filled by an import or restore, and refuses garbage collection and promotion"
+            + (". Its latest state may lack objects, and is not backed up or replicated" if is_incomplete else ""),
+            "wait for the copy, or repeat its command if it was interrupted. If it has finished, or to keep an "
+            f"abandoned copy as it is: raftstorage end-copy{option}",
+        )
 
 
 def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:

@@ -413,6 +413,7 @@ class LocalService(StorageService):
             event.id, event.read_point.last_tid = request_id, self._engine.last_tid
             if request.read_barrier.with_position:
                 event.read_point.position.CopyFrom(self._engine.epochs.position.to_message())
+                event.read_point.filled_to = self._engine.filled_tid
             put(event)
             return True
         writer, self._last_writer = self._last_writer, session

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from raftstorage.node.engine import filling
 from raftstorage.node.engine.batch import WriteBatch
 from raftstorage.node.engine.blobs import Blobs, MissingUpload
 from raftstorage.node.engine.epochs import Epochs
@@ -204,6 +205,8 @@ class Commits:
             self._state.restore_tid = tid
             self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
             changes.append(("meta", RESTORE_TID_KEY, seal(tid)))
+        if transaction.tid or self._state.is_filling:
+            filling.record_commit(self._state, transaction, changes)
         if transaction.tid and transaction.status == b"p" and self._state.supports_level(GAPS_LEVEL):
             self._state.gaps = self._state.gaps.with_transaction(self._state.last_tid, tid, self._state.pack.tid)
             self._state.shared.format = max(self._state.shared.format, EPOCHS_FORMAT)
@@ -266,7 +269,7 @@ class Commits:
             return None
         if transaction.tid or transaction.checks or transaction.following or not self._sites.is_standalone:
             return None
-        if transaction.HasField("in_place") or self.predates_restore(transaction):
+        if transaction.HasField("in_place") or self._state.is_filling or self.predates_restore(transaction):
             return None
         written: dict[bytes, Change] = {}
         size = 0

@@ -16,6 +16,7 @@ from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.epochs import Epochs
+from raftstorage.node.engine.filling import apply_set_filling, find_filled_tid
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
@@ -142,6 +143,11 @@ class Engine:
         """Tid of the latest pack, or b"" if the database was never packed."""
         return self.state.pack.tid
 
+    @property
+    def filled_tid(self) -> bytes:
+        """Tid of the last complete state while the database is being filled, or else b""."""
+        return find_filled_tid(self.state)
+
     # ---- applying ------------------------------------------------------------------------------------
 
     def stage(self, entry: Entry, is_new: bool = False) -> ApplyResult:
@@ -246,6 +252,8 @@ class Engine:
                 return self.packs.apply_collect(index, command.collect, changes)
             case "keep_garbage":
                 return self.packs.apply_keep_garbage(index, changes)
+            case "set_filling":
+                return apply_set_filling(self.state, index, command.set_filling, changes)
             case "marks":
                 return self.gc_marks.apply_marks(index, command.marks, changes)
             case "blob":

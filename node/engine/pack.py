@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 
 from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.epochs import Epochs
+from raftstorage.node.engine.filling import find_filled_tid
 from raftstorage.node.engine.fragment_cleanup import Fragments
 from raftstorage.node.engine.gc_marks import GcMarks
 from raftstorage.node.engine.kv import Change
@@ -156,6 +157,11 @@ class Packs:
         self._state.serial_cache.clear()
         changes.append(("packing", PACK_KEY, _seal_pack(pack)))
 
+    @property
+    def _is_filled_here(self) -> bool:
+        """Whether the database is being filled, and does not just replay the packs of a source that is."""
+        return self._state.is_filling and not self._state.site_role.following
+
     def apply_pack(self, index: int, command: pb.PackCommand, changes: list[Change]) -> ApplyResult:
         if len(command.pack_id) != 16 or len(command.tid) != 8:
             return ApplyResult(index, rejection="the pack has an invalid id or tid")
@@ -167,6 +173,8 @@ class Packs:
         if command.unless_marked and self.keeps_garbage:
             command.collect = command.unless_marked = False
         requested_tid, before = min(command.tid, self._state.last_tid), self._state.pack
+        if self._is_filled_here and not command.is_gap:  # the state at a pack's tid counts as complete
+            requested_tid = min(requested_tid, find_filled_tid(self._state))
         tid = self._subscriptions.pack_limit(requested_tid, command.since)
         advances = tid > before.tid and tid != Z64
         adds_gc = tid == before.tid and command.collect and not before.collect
@@ -193,6 +201,8 @@ class Packs:
         is_ascending = all(a < b for a, b in itertools.pairwise(oids))
         if len(joined) % 8 or len(oids) > MAX_COLLECTED_OIDS or not is_ascending:
             return ApplyResult(index, rejection="malformed list of garbage oids")
+        if self._is_filled_here:  # a copy has begun since the pack, and may yet refer to any object
+            oids, command.last = [], True
         removed, size = list[bytes](), pack.garbage_bytes
         for oid, pair in zip(oids, self._latest_records(oids), strict=True):
             if oid == Z64 or pair is None or pair[0][8:] > pack.tid or self._fragments.is_staged(oid):

@@ -11,6 +11,7 @@ import itertools
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
+from raftstorage.node.engine.filling import find_filled_tid
 from raftstorage.node.engine.schema import (
     RecordHeader,
     TransactionHeader,
@@ -430,8 +431,7 @@ class Reader:
         gap = state.gaps.find(tid)
         if gap is None or gap.end <= max(tid, state.pack.tid):
             return b""
-        is_growing = gap.end == state.last_tid and state.gaps.is_open_at(gap.end) and not state.site_role.following
-        return b"" if is_growing else gap.end
+        return b"" if b"" < find_filled_tid(state) < gap.end else gap.end
 
     def transaction_info(self, header: TransactionHeader) -> pb.CommittedTransaction:
         """Return the metadata of a transaction, without its records."""

@@ -21,6 +21,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
                   "staging"            -> the open fragment sequence, which the next entry may continue
                   "standing"           -> the site role; see `sites.py`
                   "epochs", "leader"   -> the epoch history, and the id of the latest leader; see `epochs.py`
+                  "filling"            -> empty; present while the database is being filled; see `filling.py`
                   "dropped" + index    -> tid and page count of the orphaned fragments that began at index
     packing       "pack"               -> replicated state of the latest pack; see `pack.py`
                   "keep-garbage"       -> empty; present if the database has the keep-garbage mark
@@ -88,6 +89,7 @@ EPOCHS_KEY = b"epochs"
 LEADER_ID_KEY = b"leader"
 ORPHANED_KEY = b"dropped"
 RESTORE_TID_KEY = b"restored"
+FILLING_KEY = b"filling"
 
 _checksum: Callable[[bytes], int] = google_crc32c.value
 _FORMAT = struct.Struct(">I")

@@ -230,6 +230,8 @@ class Sites:
             return (
                 "this site has no consistent state yet: the primary site packed data before it was replicated here"
             )
+        if role.following and self._state.is_filling:
+            return "the database is being filled: an import or restore at its source has not finished"
         if role.following and len(request.takeover) != 16:
             return "invalid promotion request: the takeover id is missing or malformed"
         site = "" if role.stopped or request.told else role.site
@@ -262,6 +264,8 @@ class Sites:
             return f"cannot fence the cluster: it is a secondary site of {role.site}"
         elif request.takeover == role.takeover:
             return "stale fence request: the cluster was reopened for writes after this takeover"
+        elif self._state.is_filling and not request.common:  # the other site could not be promoted
+            return "cannot fence the cluster: the database is being filled by an import or restore"
         stopped = pb.Standing(site=request.site, stopped=True, takeover=request.takeover, common=common)
         stopped.packs = packs if has_lineage else 0
         role.CopyFrom(stopped)

@@ -8,6 +8,7 @@ from raftstorage.node.engine.gaps import GAPS_KEY, Gaps
 from raftstorage.node.engine.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
+    FILLING_KEY,
     LEADER_ID_KEY,
     MEMBERSHIP_KEY,
     METERED_KEY,
@@ -136,6 +137,8 @@ class EngineState:
     pack: Pack
     #: The gaps in the history. `Commits` extends them, and `Packs` closes them.
     gaps: Gaps
+    #: Whether a copy has begun and not ended. Maintained by `filling.py`, whose `find_filled_tid` interprets it.
+    is_filling: bool
     #: The role of this site. Maintained by `Sites`. Other threads read the message, so it is never modified.
     site_role: pb.Standing
     #: Orphaned fragments, by the log index of the first fragment. Maintained by `Fragments`.
@@ -170,6 +173,7 @@ class EngineState:
         restored = self.store.get("meta", RESTORE_TID_KEY)
         self.restore_tid = b"" if restored is None else unseal("meta", RESTORE_TID_KEY, restored)
         self.gaps = Gaps.from_sealed(self.store.get("meta", GAPS_KEY))
+        self.is_filling = self.store.get("meta", FILLING_KEY) is not None
         self.serial_cache = self.shared.serial_caches[self.number] = {}
         self.staged_ids = {}
         self.mark_written()

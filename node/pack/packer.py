@@ -18,9 +18,9 @@ from raftstorage.node.pack.gc import SAVE_INTERVAL_OBJECTS, GarbageCollector
 from raftstorage.node.raft.types import Entry, NotLeader
 from raftstorage.node.replica.state import ReplicatedLog
 from raftstorage.node.transactions.errors import busy, failure_event, leadership_lost, not_leader
-from raftstorage.proto import KEEP_GARBAGE_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import FILLING_LEVEL, KEEP_GARBAGE_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import previous_tid, timestamp_tid
+from raftstorage.proto.tids import timestamp_tid
 
 #: Packs stop waiting for a subscriber that has made no progress for this long (one week).
 SUBSCRIBER_TIMEOUT_SECONDS = 7 * 86_400
@@ -38,6 +38,11 @@ MAX_CLOCK_SKEW_SECONDS = 3600
 RECORDS_PER_STEP = 200
 #: The retry delay sent to a client that requests a pack while another pack is in progress.
 RETRY_AFTER_MS = 1000
+
+_FILLING_PROBLEM = (
+    "an import or restore has not finished, and its remaining transactions may refer to any object. Finish it "
+    "first. If it is complete, commit any transaction or run `raftstorage end-copy`"
+)
 
 
 class SubscriberWaitPolicy:
@@ -131,9 +136,8 @@ class Packer:
         in_flight = next(iter(self._pending.values()), None)
         if request.unless_marked and self._engine.packs.keeps_garbage:
             request.collect = False
-        is_copy_unfinished = not request.is_gap and self._is_copy_unfinished()
-        if is_copy_unfinished and request.tid == self._engine.last_tid:
-            request.tid = previous_tid(request.tid)  # the state at a pack's tid counts as complete
+        filled_tid = b"" if request.is_gap else self._engine.filled_tid
+        request.tid = min(request.tid, filled_tid or request.tid)  # the state at a pack's tid counts as complete
         gaps = self._engine.state.gaps
         if reason := self._engine.sites.write_rejection(pb.Transaction()):
             reply(failure_event(pb.READ_ONLY, reason))
@@ -141,6 +145,8 @@ class Packer:
             reply(pb.Event(pack=self.state()))
         elif in_flight is not None and in_flight.pack.pack_id == request.pack_id:
             in_flight.replies.append(reply)
+        elif request.collect and filled_tid:
+            reply(failure_event(pb.INVALID, f"cannot collect garbage: {_FILLING_PROBLEM}"))
         elif self._is_superseded(request):
             reply(self._no_op_response(request))
         elif request.is_gap and gaps.find(request.tid) != (Z64, request.tid):  # a pack would remove history
@@ -149,12 +155,6 @@ class Packer:
                 self._propose(command, request, reply)
             else:
                 reply(self._no_op_response(request))
-        elif request.collect and is_copy_unfinished:
-            message = (
-                "cannot collect garbage: an import or restore has not finished, and its remaining transactions "
-                "may refer to any object. Finish it first. If it is complete, commit any transaction"
-            )
-            reply(failure_event(pb.INVALID, message))
         elif request.tid > max(timestamp_tid(wall_clock + MAX_FUTURE_SECONDS), self._engine.last_tid):
             reply(failure_event(pb.INVALID, "the pack time is in the future"))
         elif request.clock > timestamp_tid(wall_clock + MAX_CLOCK_SKEW_SECONDS):
@@ -178,6 +178,7 @@ class Packer:
         since = 0 if request.is_gap else self._wait_policy.active_since
         command = pb.PackCommand(pack_id=request.pack_id, tid=request.tid, collect=request.collect, since=since)
         command.unless_marked = request.unless_marked and self._engine.state.supports_level(KEEP_GARBAGE_LEVEL)
+        command.is_gap = request.is_gap and self._engine.state.supports_level(FILLING_LEVEL)
         self._propose(command, request, *replies)
 
     def _propose(self, command: pb.PackCommand, request: pb.Pack, *replies: Reply) -> None:
@@ -196,7 +197,7 @@ class Packer:
         database. The unfinished work of a running pack becomes part of the new pack.
         """
         waiting = self._engine.subscriptions.waiting_pack
-        if self._engine.sites.write_rejection(pb.Transaction()):
+        if self._engine.sites.write_rejection(pb.Transaction()) or self._engine.filled_tid:
             return
         if waiting is not None and self._is_leader and not self._pending and not self.state().awaited:
             self._propose_pack(
@@ -207,13 +208,6 @@ class Packer:
                     unless_marked=waiting.unless_marked,
                 )
             )
-
-    def _is_copy_unfinished(self) -> bool:
-        """Return whether the latest transaction is in a gap whose end no copy has reported."""
-        engine = self._engine
-        if engine.site_role.heard:  # a replicator does not report the end, and only a complete site is promoted
-            return False
-        return engine.state.gaps.is_open_at(engine.last_tid) and engine.pack.tid < engine.last_tid
 
     def _is_superseded(self, request: pb.Pack) -> bool:
         """Return whether the latest pack already covers the request. Packs never go back to an earlier time.
@@ -315,6 +309,8 @@ class Packer:
     def _update_collector(self) -> None:
         """Start or stop garbage collection to match the state of the latest pack."""
         pack, collector = self._engine.pack, self._collector
+        if collector is not None and pack.collect and pack.is_collected and self._engine.state.is_filling:
+            self._problem = (pack.pack_id, f"garbage collection was stopped: {_FILLING_PROBLEM}")
         if not pack.collect or pack.is_collected or not self._is_leader or self._engine.site_role.following:
             self._collector = None
         elif collector is None or collector.pack.pack_id != pack.pack_id:

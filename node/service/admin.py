@@ -256,6 +256,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             certificate=self._sources.certificate(),
             copies=subscriber_statuses(engine, packing),
             followed=site_status(engine),
+            filled_to=engine.filled_tid,
             pack_wanted=packing.wanted,
             upkeep=None if caller.is_scoped else self._sources.upkeep(),
             database=row.name,

@@ -100,6 +100,7 @@ class CatalogAdmin:
             pack_wanted=packing.wanted,
             copies=subscriber_statuses(engine, packing),
             followed=site_status(engine),
+            filled_to=engine.filled_tid,
         )
 
     def list_databases(self, caller: Caller) -> pb.DatabasesReply:

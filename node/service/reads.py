@@ -347,6 +347,7 @@ class ReadBarriers:
         read_point.last_tid = self._driver.engine.last_tid
         if responder.request.with_position:
             read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
+            read_point.filled_to = self._driver.engine.filled_tid
         if responder.request.all_databases:
             databases = self._driver.databases
             for row in readable_rows(databases.catalog, responder.session.caller):

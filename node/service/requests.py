@@ -109,6 +109,9 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "pack_progress": RequestType(lambda node: node.packs.handle_progress),
     "pack": RequestType(_pack, validation.check_pack, not_leader),
     "keep_garbage": RequestType(lambda node: node.subscriptions.keep_garbage, no_leader=not_leader),
+    "set_filling": RequestType(
+        lambda node: node.subscriptions.set_filling, validation.check_set_filling, not_leader
+    ),
     "subscribe": RequestType(lambda node: node.subscriptions.subscribe, validation.check_subscribe, not_leader),
     "list_subscriptions": RequestType(lambda node: node.subscriptions.list, no_leader=not_leader),
     "stand": RequestType(lambda node: node.subscriptions.set_site_role, validation.check_stand, not_leader),

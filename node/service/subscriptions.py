@@ -22,6 +22,7 @@ from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupporte
 from raftstorage.node.transactions.errors import leadership_lost
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
+    FILLING_LEVEL,
     KEEP_GARBAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
     SITE_TENANT_LEVEL,
@@ -101,7 +102,7 @@ def _may_change(session: ClientSession, subscription: pb.Subscription, *, remove
 
 
 class SubscriptionHandlers:
-    """Handles Subscribe, ListSubscriptions, Stand and KeepGarbage requests. Use it from the event loop.
+    """Handles Subscribe, ListSubscriptions, Stand, KeepGarbage and SetFilling. Use it from the event loop.
 
     `clock` returns seconds since the epoch.
     """
@@ -176,6 +177,16 @@ class SubscriptionHandlers:
             responder(self._pack_event())
         elif not self._admission.reject_write(responder, WriteKind.VOTED):
             self._propose(pb.Command(keep_garbage=pb.KeepGarbage()), responder, self._pack_event)
+
+    def set_filling(self, request: pb.SetFilling, responder: Responder) -> None:
+        """Record that a copy begins or ends. Call this only on a ready leader."""
+        engine = self._driver.engine
+        if self._level() < FILLING_LEVEL:
+            responder.reject(unsupported("recording that a database is being filled"))
+        elif engine.state.is_filling if request.is_filling else not engine.filled_tid:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(set_filling=request), responder, self._pack_event)
 
     def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
         """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""

@@ -235,6 +235,12 @@ def check_stand(request: pb.Stand) -> pb.Failure | None:
     return _check_tids(*tids)
 
 
+def check_set_filling(request: pb.SetFilling) -> pb.Failure | None:
+    if len(request.following) not in (0, 16):
+        return invalid("a replication id must have 16 bytes")
+    return _check_tids(request.last_tid) if request.is_filling else _check_eight_bytes("tid", request.last_tid)
+
+
 def check_hello(request: pb.Request) -> pb.Failure | None:
     """Check that a stream's first request is a well-formed Hello. See also `check_compatible`."""
     if request.WhichOneof("call") != "hello":

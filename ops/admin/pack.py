@@ -10,6 +10,7 @@ from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster, admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.errors import RequestRefused
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import split_location
@@ -59,18 +60,18 @@ def require_past(cluster: Cluster, tid: bytes) -> None:
 
 def find_skip_reason(addresses: str, timeout: float) -> str:
     """Return why a scheduled pack must skip the database, or "" if it may pack it."""
-    from raftstorage.ops.ancestry import read_position  # it imports ZODB
-
     with open_cluster(addresses, "pack", timeout) as cluster:
         _, role = admin.get_clock_and_site_role(cluster)
         if role.following or role.stopped:
             return "only the primary site packs this database"
-        position = read_position(cluster)
-    # The rest of a copy can refer to objects that are garbage now. An empty database may be about to get a copy.
+        position, filled_to = read_fill_state(cluster)
+    if filled_to:
+        return "the database is being filled by an import or restore"
+    # A later import can refer to objects that are garbage now. An empty database may be about to get a copy.
     if position.last_tid == Z64:
         return "the database is empty"
     if position.epochs and position.epochs[-1].is_restored:
-        return "the database has had no commit since an import or restore, which may be unfinished"
+        return "the database has had no commit since an import or restore, which may be continued"
     return ""
 
 

@@ -206,8 +206,8 @@ class BackupSet:
             if entry.is_partial and requested > entry.last:
                 log.warning(
                     "warning: the backup lacks the latest transactions of the database %s, whose primary was in "
-                    "another cluster. Transactions that also changed other databases may be split. Restore it "
-                    "from that cluster's backup",
+                    "another cluster, or whose import or restore had not finished. Transactions that also changed "
+                    "other databases may be split. Restore it from that cluster's backup, or repeat the copy",
                     entry.name,
                 )
             found.append(RestorePoint(entry.name, archive, point))

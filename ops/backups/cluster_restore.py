@@ -11,6 +11,7 @@ from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.filling import begin_filling
 from raftstorage.client.storage.errors import InvalidRequest, RecordTooLarge
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import TransactionReader
@@ -42,6 +43,7 @@ def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> b
     """
     before = read_position(target)
     last = _find_position(source, target)
+    begin_filling(target)
     with track(source) as on_progress:
         restore_transactions(source.archive, source.point, target, on_progress, last)
     last = find_last_restored(source.archive, source.point, target)
@@ -78,10 +80,15 @@ def restore_databases(
         if source.name in existing:
             with connect(source.name) as target:
                 _find_position(source, target)
+    with connect(DEFAULT_DATABASE) as target:
+        begin_filling(target)
     if default.name not in (DEFAULT_DATABASE, *existing[:1]):
         catalog.rename(DEFAULT_DATABASE, default.name)
     if missing := [each.name for each in named if each.name not in existing]:
         catalog.create(missing, if_missing=True)
+    for source in named:  # until the restore is complete, some database is always being filled
+        with connect(source.name) as target:
+            begin_filling(target)
     restored, refused = {}, {}
     for source in sources:
         with connect(source.name) as target:

@@ -47,7 +47,8 @@ class CutEntry(NamedTuple):
         last: The database's last tid, or Z64 if it was empty.
         first: The database had no transaction before this tid. Z64 if that is unknown.
         backup: The id of the database's backup. Empty if an older release wrote the cut.
-        is_partial: The database had transactions after `last`, which its site role kept out of the backup.
+        is_partial: The database had transactions after `last`, which its site role or an unfinished copy kept
+            out of the backup.
     """
 
     id: str

@@ -22,7 +22,7 @@ from raftstorage.client.cluster.embedded import EmbeddedCluster
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
 from raftstorage.client.storage.errors import zodb_errors
-from raftstorage.client.storage.gaps import read_latest_headers
+from raftstorage.client.storage.gaps import end_copy, read_latest_headers
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.zodb import TransactionRecord
 from raftstorage.ops.backups.gc_mark import has_backup_mark
@@ -81,8 +81,9 @@ def restore_transactions(
     with zodb_errors():
         if has_mark := has_backup_mark(archive):
             gc_marker.store_mark(target)
-        restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
+        last = restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
         skip_issued_oids(archive, target)
+        end_copy(target, last or target.read_point())
         if has_mark or gc_marker.has_mark(target):
             gc_marker.renew_mark(target)  # older clients and nodes see the mark only in the root
 

@@ -300,8 +300,8 @@ class BackupSetJob(ExitStack):
     ) -> CutEntry:
         """Return a database's entry in the next cut. `previous` is its entry in the latest cut."""
         database, archive = self._databases[status.id], self._backups.archive(directory)
-        manifest, tid = archive.manifest, status.last_tid
-        if may_be_partial and manifest.number:
+        manifest, tid = archive.manifest, status.filled_to or status.last_tid
+        if (may_be_partial or tid < status.last_tid) and manifest.number:
             tid = min(tid, archive.latest_state(tid))
         first = previous.first if previous and previous.is_in_backup(manifest.backup) else Z64
         if first == Z64 and any(part.after == part.whole_from == Z64 for part in manifest.parts):

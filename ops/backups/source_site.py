@@ -8,12 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstorage.client.backup.manifest import Archive, Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.admin import get_clock_and_site_role
-from raftstorage.ops.ancestry import (
-    describe_lost_change,
-    find_in_cluster,
-    is_backup_of,
-    read_position,
-)
+from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.ops.ancestry import describe_lost_change, find_in_cluster, is_backup_of
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
@@ -38,11 +34,13 @@ class SourceState(NamedTuple):
     role: pb.Standing
     #: The cluster's position, if the backup is proven to be an earlier state of it. Otherwise NO_POSITION.
     position: Position = NO_POSITION
+    #: The database is being filled, and the states after `last_tid` are incomplete.
+    is_withheld: bool = False
 
     @property
     def complete_at(self) -> float:
         """The time up to which the primary site had no transaction after `last_tid`, or 0.0 if that is unknown."""
-        if self.role.stopped:
+        if self.role.stopped or self.is_withheld:
             return 0.0
         return min(self.clock, self.role.complete / 1000) if self.role.following else self.clock
 
@@ -55,7 +53,12 @@ class SourceState(NamedTuple):
             )
 
     def describe_lag(self) -> str:
-        """Return a warning if the cluster is a secondary site that is not keeping up, or an empty string."""
+        """Return a warning if the backup cannot get the primary site's latest state, or an empty string."""
+        if self.is_withheld:
+            return (
+                "the latest transactions are not saved yet: an import or restore has not finished, and objects "
+                "may be missing from their states. See `raftstorage status`"
+            )
         role = self.role
         max_lag = MAX_BACKUP_SITE_LAG_SECONDS if is_backup(role.site) else MAX_SITE_LAG_SECONDS
         is_current = self.clock - self.complete_at <= max_lag and not role.trouble
@@ -72,11 +75,11 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
     """Query the cluster's state, and check that the backup can continue from it (see `check_history`)."""
     # The time is read first, so that every transaction committed up to then is at or below the read point.
     clock, role = get_clock_and_site_role(cluster)
-    position = read_position(cluster)
-    point = position.last_tid
+    state = read_fill_state(cluster)
+    position, point = state.position, state.complete_tid
     if cluster.site.role.stopped:  # the site may have been fenced since the first request
         role = cluster.site.role
-    source = SourceState(point, clock, role)
+    source = SourceState(point, clock, role, is_withheld=not state.is_complete)
     if role.stopped:
         if archive.manifest.history != cluster.history:  # another site has written the backup since
             source.require_unfenced()

@@ -1,4 +1,4 @@
-"""`raftstorage import` and `raftstorage export`."""
+"""`raftstorage import`, `export` and `end-copy`."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses
 from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import require_zodb
-from raftstorage.ops.options import ClusterTimeout, JsonOption, time_option
-from raftstorage.ops.terminal import cli_command, echo, print_json
+from raftstorage.ops.errors import CommandError, require_zodb
+from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, LeaderTimeout, time_option
+from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.tids import TIME_FORMAT_HELP, Z64, parse_point_in_time
 from raftstorage.proto.util.text import format_count
 
@@ -141,6 +143,36 @@ def export(
             cluster, endpoint, bars, current_only=current, verify=verify, same_database=same_database, since=first
         )
     _print_result(outcome, "exported", as_json)
+
+
+@cli_command
+def end_copy(
+    addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
+    force: Annotated[bool, typer.Option("--force", help="Also accept a state that may lack objects.")] = False,
+    timeout: LeaderTimeout = 30.0,
+    as_json: JsonOption = False,
+) -> None:
+    """Declare that a database is no longer being filled, so that it allows garbage collection and promotion.
+
+    Use it after an abandoned import or restore, or after a copy through ZEO or an older client. The database keeps
+    what was copied. To get the rest instead, repeat the command that was interrupted.
+    """
+    from raftstorage.client.storage import gaps  # it imports ZODB
+
+    with open_cluster(addresses, "end-copy", timeout, read_only=False) as cluster:
+        state = read_fill_state(cluster)
+        if not (state.is_complete or force):
+            raise CommandError(
+                f"cannot end the copy into {addresses}: it has stopped in packed history, so objects are missing "
+                "unless it had reached the end of its source. Repeat the import or restore. If the copy is "
+                "complete, or its source is lost, use --force"
+            )
+        if state.is_filling:
+            gaps.end_copy(cluster, state.position.last_tid)
+            if read_fill_state(cluster).is_filling:
+                raise CommandError(f"cannot end the copy into {addresses}: it is still running")
+    text = f"{addresses} is {'no longer' if state.is_filling else 'not'} being filled"
+    print_result(text, {"was_filling": state.is_filling, "last": state.position.last_tid.hex()}, as_json)
 
 
 def _print_result(outcome: CopyResult, verb: str, as_json: bool) -> None:

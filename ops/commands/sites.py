@@ -16,6 +16,7 @@ import typer
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.client.cluster.filling import FillState, read_fill_state
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
@@ -32,13 +33,14 @@ from raftstorage.ops.options import (
 )
 from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.storage_pb2 import Stand, Standing
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
 from raftstorage.proto.transport.tls import client_access
 
 if TYPE_CHECKING:
     from raftstorage.client.cluster import Cluster
-    from raftstorage.proto.storage_pb2 import Standing
 
 #: Connects to the other site. Raises ClusterError if it is unreachable.
 ConnectToOtherSite = Callable[[], "Cluster"]
@@ -145,7 +147,7 @@ def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: b
             echo(f"warning: {standing.site} may have more transactions, but is not read: {distrust}", err=True)
         elif is_backup(standing.site):
             following = _replicate_rest_of_backup(cluster, standing.site, following, force=force)
-        _promote_secondary(cluster, other, site, following, without_answer=force, gone=gone, connect=connect)
+        _promote_secondary(cluster, other, site, following, force=force, gone=gone, connect=connect)
     elif standing.site:
         _fence_old_primary(cluster, other, site, standing, gone=gone)
     else:
@@ -166,8 +168,6 @@ def _describe_promotion(cluster: Cluster) -> dict[str, Any]:
 
 
 def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) -> Cluster:
-    from raftstorage.client import ClusterError
-
     if is_backup(site):
         raise ClusterError(
             "this cluster only knows the other site's backup: give the addresses of its nodes with --site"
@@ -224,71 +224,81 @@ def _promote_secondary(
     site: str,
     following: bytes,
     *,
-    without_answer: bool,
+    force: bool,
     gone: bool,
     connect: Connect | None = None,
 ) -> None:
-    """Switch over from `site` to this cluster, or fail over if that is not possible and `without_answer` is set.
+    """Switch over from `site` to this cluster, or fail over if that is not possible and `force` is set.
 
     `following` is the replication id that this cluster had when the command started. `connect` is used to find the
     primary site if `site` is not the primary.
     """
-    from raftstorage.client import ClusterError
-    from raftstorage.client.cluster.admin import get_site_role
+    from raftstorage.ops.sites.decision import Decision, decide_promotion
     from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, find_primary
-    from raftstorage.ops.sites.promote import CatchUpFailed, SwitchoverSuperseded, new_takeover_id, switch_over
-    from raftstorage.ops.sites.replicator import SwitchRefused, switch_source
+    from raftstorage.ops.sites.promote import CatchUpFailed, new_takeover_id, switch_over
+    from raftstorage.ops.sites.replicator import switch_source
 
     takeover = new_takeover_id()
     try:
         source = other()
         following = switch_source(source, cluster, site, following)
         last = switch_over(source, cluster, site, takeover, following)
-    except CatchUpFailed as error:
-        raise CommandError(
-            f"{site} is fenced, but not all its transactions have been replicated yet ({error}). Run "
-            "this command again. To make that site accept writes again, run `raftstorage promote "
-            f"--addresses {shlex.quote(site)} --force`"
-        ) from None
     except ClusterError as error:
-        standing = get_site_role(cluster)
-        is_late = (
-            isinstance(error, SwitchoverSuperseded)
-            or standing.stopped
-            or standing.following not in (b"", following)
-        )
-        if is_late:  # this command was stalled, and the other site may be healthy
+        failure = error
+    else:
+        echo(_format_switchover(site, last))
+        return
+    # A fenced primary must be reported even if this cluster does not respond either.
+    is_fenced = isinstance(failure, CatchUpFailed)
+    standing = Standing() if is_fenced else admin.get_site_role(cluster)
+    state = FillState(NO_POSITION) if is_fenced else read_fill_state(cluster)
+    decision = decide_promotion(failure, standing, state, following, takeover, force=force, gone=gone)
+    primary = FoundSite(site)
+    if isinstance(failure, NotPrimary) and standing.following:
+        primary = FoundSite(failure.next_site, is_trusted=failure.is_trusted)
+        if connect and primary.is_trusted:
+            primary = find_primary(primary.address, connect)
+        if force and primary.is_trusted:  # the forced promotion stores the site in the operator's name
+            site = primary.address
+    match decision:
+        case Decision.PROMOTED:
+            echo(_format_switchover(site, standing.common))
+        case Decision.FAIL_OVER | Decision.FAIL_OVER_FROM_OTHER:
+            is_source = decision is Decision.FAIL_OVER
+            _force_failover(cluster, other, site, takeover, following, gone=gone, is_source=is_source)
+        case Decision.NOT_DRAINED:
+            raise CommandError(
+                f"{site} is fenced, but not all its transactions have been replicated yet ({failure}). Run "
+                "this command again. To make that site accept writes again, run `raftstorage promote "
+                f"--addresses {shlex.quote(site)} --force`"
+            )
+        case Decision.SUPERSEDED:
             raise CommandError(
                 "cannot promote this cluster: since this command started, the sites switched roles and "
                 "switched back, or the replication source was replaced"
-            ) from None
-        if standing.following and isinstance(error, SwitchRefused) and not without_answer:
-            raise CommandError(f"cannot switch over from {site}, which was not fenced: {error}") from None
-        if standing.following and isinstance(error, NotPrimary):
-            primary = FoundSite(error.next_site, is_trusted=error.is_trusted)
-            if connect and primary.is_trusted:
-                primary = find_primary(primary.address, connect)
-            if not without_answer:
-                refusal = _format_refusal(cluster, error, primary.address, is_confirmed=primary.is_confirmed)
-                raise CommandError(refusal) from None
-            if primary.is_trusted:  # the forced promotion stores the site in the operator's name
-                site = primary.address
-        if standing.following and not (gone or standing.complete) and cluster.read_point() == Z64:
-            # Promoting an empty cluster would fence the only site that has the data, and that site could never
-            # replicate from this cluster.
-            raise CommandError(_format_empty_error(site, error), EXIT_NO_RESPONSE) from None
-        if standing.following and without_answer:
-            is_source = not isinstance(error, NotPrimary | SwitchRefused)
-            _force_failover(cluster, other, site, takeover, following, gone=gone, is_source=is_source)
-            return
-        if standing.following:
+            )
+        case Decision.PROMOTED_BY_OTHER:
+            raise CommandError("another command has promoted this cluster in the meantime")
+        case Decision.SWITCH_REFUSED:
+            raise CommandError(f"cannot switch over from {site}, which was not fenced: {failure}")
+        case Decision.NOT_PRIMARY:
+            refusal = _format_refusal(cluster, failure, primary.address, is_confirmed=primary.is_confirmed)
+            raise CommandError(refusal)
+        case Decision.FILLING:
             raise CommandError(
-                _format_unfenced_error(site, cluster.read_point(), standing, error), EXIT_NO_RESPONSE
-            ) from None
-        if standing.takeover != takeover:
-            raise CommandError("another command has promoted this cluster in the meantime") from None
-        last = standing.common  # the promotion succeeded, and only its response was lost
-    echo(
+                f"cannot promote this database: an import or restore into {_describe_site(site)} has not "
+                "finished. Finish it, or run `raftstorage end-copy` there. If that site is lost, keep what was "
+                f"replicated with `raftstorage end-copy {cluster.location}`, and promote again"
+            )
+        case Decision.EMPTY:
+            raise CommandError(_format_empty_error(site, failure), EXIT_NO_RESPONSE)
+        case Decision.UNCONFIRMED:
+            last = state.position.last_tid
+            raise CommandError(_format_unfenced_error(site, last, standing, failure), EXIT_NO_RESPONSE)
+
+
+def _format_switchover(site: str, last: bytes) -> str:
+    return (
         f"this cluster accepts writes, and has all transactions of {site}, up to {_describe_tid(last)}. The old "
         "primary site is fenced"
     )
@@ -327,11 +337,9 @@ def _fence_old_primary(
     cluster: Cluster, other: ConnectToOtherSite, site: str, standing: Standing, *, gone: bool
 ) -> None:
     """Fence the old primary site after a forced failover, or with `gone` record that it will never run again."""
-    from raftstorage.client import ClusterError
     from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
     from raftstorage.ops.sites.fencing import NotPrimary
     from raftstorage.ops.sites.replicator import fence_old_primary
-    from raftstorage.proto.storage_pb2 import Stand
 
     if gone:
         set_site_role(cluster, Stand(told=standing.takeover))
@@ -402,7 +410,7 @@ def _format_unfenced_error(site: str, last: bytes, standing: Standing, error: Ex
     return (
         f"could not confirm that {_describe_site(site)} is fenced ({error}). This cluster has its transactions "
         f"up to {_describe_tid(last)}{had}. That site may have newer transactions, and may still accept "
-        "writes. To promote this cluster regardless, use --force (or --without-answer)"
+        "writes. To promote this cluster regardless, use --force"
     )
 
 
@@ -410,7 +418,7 @@ def _format_empty_error(site: str, error: Exception) -> str:
     return (
         f"this cluster is empty: nothing has been replicated from {_describe_site(site)} yet, and that site "
         f"could not be fenced ({error}). Run this command again when it responds. If it will never run "
-        "again, and you want to start with an empty database, use --without-answer --gone"
+        "again, and you want to start with an empty database, use --force --gone"
     )
 
 

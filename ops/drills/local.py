@@ -220,7 +220,7 @@ class TwoSites:
         arguments = ["promote", "--addresses", new.addresses]
         if fault is Fault.LOSE_SITE:
             old.wipe()
-            arguments += ["--without-answer", "--gone", f"--wait-timeout={PROMOTE_TIMEOUT_SECONDS}"]
+            arguments += ["--force", "--gone", f"--wait-timeout={PROMOTE_TIMEOUT_SECONDS}"]
         with _spawn_cli(arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as promote:
             output = promote.communicate()[0]
         if promote.returncode:

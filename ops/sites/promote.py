@@ -27,6 +27,10 @@ class SwitchoverSuperseded(SiteRoleRefused):
     """The old primary was promoted again while this switchover was stalled. The later promotion wins."""
 
 
+class SourceFilling(SiteRoleRefused):
+    """The primary site's database is being filled, so the secondary site would get only a part of the copy."""
+
+
 def switch_over(site: Cluster, target: Cluster, address: str, takeover: bytes, following: bytes = b"") -> bytes:
     """Switch over from the primary `site` to the secondary `target`, and return the latest tid.
 
@@ -43,6 +47,7 @@ def switch_over(site: Cluster, target: Cluster, address: str, takeover: bytes, f
     Raises:
         CatchUpFailed: The primary is fenced, but its last transactions could not be replicated.
         NotPrimary: `site` is a secondary site, or is fenced for another promotion.
+        SourceFilling: `site` is being filled. It was not fenced.
         SwitchoverSuperseded: `site` was promoted again after the switchover began.
     """
     switchover = Switchover(site, target, address, takeover, following)
@@ -70,7 +75,13 @@ class Switchover:
         """Catch up while the primary still accepts writes."""
         self._replicator.begin(self._following)
         self._promoted = self._site.site.lineage.promoted
-        self._replicator.catch_up(refresh=True)
+        self._catch_up()
+
+    def _catch_up(self) -> bytes:
+        last = self._replicator.catch_up(refresh=True)
+        if self._replicator.is_source_filling:
+            raise SourceFilling(f"an import or restore into {self._address} has not finished")
+        return last
 
     def fence(self) -> None:
         """Make the primary refuse writes."""
@@ -80,7 +91,7 @@ class Switchover:
     def drain(self) -> bytes:
         """Replicate the remaining transactions, and return the latest tid."""
         try:
-            return self._replicator.catch_up(refresh=True)
+            return self._catch_up()
         except ClusterError as error:
             raise CatchUpFailed(str(error)) from error
 

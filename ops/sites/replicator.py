@@ -12,6 +12,7 @@ from itertools import takewhile
 
 from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions, set_site_role
+from raftstorage.client.cluster.filling import begin_filling, end_filling
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event, GapAhead
@@ -87,6 +88,7 @@ class Replicator:
         self._whole_from = b""  # the target has no consistent state before this tid
         self._position = NO_POSITION  # the source's position as last sent to the target, if it was proven
         self._pack_steps = 0  # the number of pack steps that the target is known to have recorded
+        self._was_filling = False  # whether the previous `catch_up` has marked the target as being filled
         self._wakeup = threading.Event()
         self._reported_at = -REPORT_INTERVAL_SECONDS
         # The active replicator's last report, and the monotonic time at which that report was first seen.
@@ -188,6 +190,7 @@ class Replicator:
     def catch_up(self, *, refresh: bool = False) -> bytes:
         """Replicate the source's transactions and packs up to now, and return the target's latest tid.
 
+        The target inherits the state of a source that is being filled, and stops at its last complete state.
         With `refresh`, report the progress to both sites even if no report is due.
         """
         should_report = refresh or time.monotonic() - self._reported_at >= REPORT_INTERVAL_SECONDS
@@ -195,7 +198,9 @@ class Replicator:
         self._advance_position(position)
         if should_report and self._source.keeps_garbage():
             gc_marker.store_mark(self._target)
-        point = position.last_tid
+        is_filling, point = self.is_source_filling, self._source.filled_to or position.last_tid
+        if is_filling:
+            begin_filling(self._target, self._role.following)
         found = takewhile(  # a later transaction would be beyond the position that the target has
             lambda each: not isinstance(each, TransactionRecord) or each.tid <= point,
             self._source.events(self._last, self._packs, max(point, self._last)),
@@ -229,11 +234,20 @@ class Replicator:
         if self._last < self._whole_from == point:  # The pack has removed the source's last transaction entirely.
             empty = CommittedTransaction(pb.CommittedTransaction(tid=point, status=b"p"))
             self._restore(iter([empty]))
-        if self._position == position:  # the source may have discarded the events of some packs
+        # The source may have discarded the events of some packs.
+        if self._position == position and point == position.last_tid:
             self._send_position(position, has_packs=True)
+        if not is_filling and (should_report or self._was_filling):  # another replicator may have set the state
+            end_filling(self._target, self._last, self._role.following)
+        self._was_filling = is_filling
         if should_report:
             self._report_progress(complete)
         return self._last
+
+    @property
+    def is_source_filling(self) -> bool:
+        """Whether the source was being filled when the latest `catch_up` began."""
+        return bool(self._source.filled_to)
 
     def _can_record(self, position: Position) -> bool:
         return bool(position.recorded.epochs) and self._target.limits.level >= EPOCHS_LEVEL

@@ -27,6 +27,7 @@ from raftstorage.client.cluster.admin import (
     subscribe,
 )
 from raftstorage.client.cluster.blobs import download
+from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
@@ -85,6 +86,8 @@ class Source(ABC):
     poll_seconds: float | None = None
     #: The feature level that the secondary site needs to replicate from this source.
     level = SITES_LEVEL
+    #: `ReadPoint.filled_to` at the latest `read_point`. A backup has only complete states.
+    filled_to = b""
 
     @abstractmethod
     def describe(self, role: pb.Standing) -> pb.Follow:
@@ -272,7 +275,9 @@ class ClusterSource(Source):
         if refresh and not self.cluster.site.accepts_writes:
             # A secondary site is only as current as its own source. A fenced site is not current at all.
             now = min(now, get_clock_and_site_role(self.cluster)[1].complete / 1000)
-        found = read_position(self.cluster), now if refresh else 0.0
+        state = read_fill_state(self.cluster)
+        self.filled_to = state.filled_to
+        found = state.position, now if refresh and state.is_complete else 0.0
         if self.cluster.invalidations.accepted_epoch != self._rollback_epoch:
             raise SiteRoleRefused(
                 "the source site was rolled back to an older copy, and may be missing transactions that "

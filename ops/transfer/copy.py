@@ -132,7 +132,7 @@ def copy(
         CommandError: The target is not an earlier state of the source (exit code 2; nothing was written), a
             transaction was rejected, or the comparison found a difference.
     """
-    outcome = CopyResult(resumed_after=target.last_tid(), last=source.last_tid())
+    outcome = CopyResult(resumed_after=target.last_tid(), last=source.complete_tid())
     for endpoint in (source, target):
         if not endpoint.keeps_history:
             outcome.notes.append(
@@ -190,8 +190,7 @@ def copy(
             while (last := source.consistent_tid(outcome.last)) > outcome.last:
                 following, outcome.last = next_tid(outcome.last), last
                 _copy_transactions(source, target, following, outcome, bars, current_only)
-        else:
-            target.store_transactions((), source, lambda: None)  # an interrupted import may have to record a gap
+        target.end_copy()  # also without new transactions: an earlier run may have been interrupted just here
         copied_at = cluster.position()  # the receipt must not cover a pack that follows the next check
         if isinstance(target, ClusterEndpoint) and target is cluster and target.may_have_collected(position):
             # The new transactions may need objects of earlier runs, and so may the next run's transactions.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import errno
 import heapq
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
@@ -24,8 +25,10 @@ from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.connect import open_or_connect
+from raftstorage.client.cluster.filling import require_complete
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
 from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.gaps import end_copy
 from raftstorage.client.storage.tpc import as_bytes, extension_bytes
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import may_have_collected, read_position
@@ -89,6 +92,15 @@ class Endpoint:
     def last_tid(self) -> bytes:
         """Return the tid of the latest transaction, or eight zero bytes if the storage is empty."""
         return _last_tid(self.storage)
+
+    def complete_tid(self) -> bytes:
+        """Like `last_tid`, for a source. Raises ClusterError if an unfinished copy has left it incomplete."""
+        if not isinstance(self.storage, ClientStorage):
+            return self.last_tid()
+        with zodb_errors():
+            tid = require_complete(self.storage.cluster)
+            self.storage.cluster.invalidations.wait_for(tid, self.storage.delivery_timeout)
+        return tid
 
     def consistent_tid(self, tid: bytes) -> bytes:
         """Return the tid up to which a copy must continue, after it has read the transactions up to `tid`.
@@ -289,6 +301,12 @@ class Target(Endpoint):
                 self._store_transaction(transaction, source)
             progress()
 
+    def end_copy(self) -> None:
+        """Record that the copy is complete, if the storage is a cluster."""
+        if isinstance(self.storage, ClientStorage):
+            with zodb_errors():
+                end_copy(self.storage.cluster, self.last_tid())
+
     def _store_transaction(self, transaction: Any, source: Endpoint) -> None:
         self.storage.tpc_begin(transaction, transaction.tid, transaction.status)
         try:
@@ -455,6 +473,9 @@ def _open_uri(text: str) -> Any:
         raise CommandError(f"{text}: {error.args[0] if error.args else error}", 2) from None
 
 
+_ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE)
+
+
 def _open_config(path: Path) -> Any:
     from io import StringIO
 
@@ -465,7 +486,7 @@ def _open_config(path: Path) -> Any:
     try:
         config = load_configuration(ZConfig.loadSchemaFile(StringIO(_SCHEMA)), path)
     except ZConfig.ConfigurationError as error:
-        if "unknown type name: 'zeo'" in str(error):
+        if _ZEO_SERVER_SECTION.search(path.read_bytes()):
             raise CommandError(
                 f"cannot use {path}: it configures a ZEO server. Give the Data.fs of one of its storages, or a "
                 "file with a <zeoclient> section. Import each storage into its own named database",
@@ -546,6 +567,13 @@ class ClusterEndpoint(Target):
         if self.storage.lastPack() <= tid:
             return tid
         self.storage.sync()
+        return self.complete_tid()
+
+    def complete_tid(self) -> bytes:
+        if not self._without_majority:
+            return super().complete_tid()
+        with zodb_errors():
+            require_complete(self.storage.cluster, local=True)
         return self.last_tid()
 
     def packed_tid(self) -> bytes:
@@ -558,6 +586,8 @@ class ClusterEndpoint(Target):
 
 class _CopySource:
     """Adapts an iterable of transactions to the source interface of `copyTransactionsFrom`."""
+
+    _is_partial = True  # more transactions may follow, so `Target.end_copy` takes the last step
 
     def __init__(self, transactions: Iterable[Any], endpoint: Endpoint) -> None:
         self._transactions = transactions

@@ -142,6 +142,7 @@ def test_no_request_shows_or_changes_another_database(
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
         "keep_garbage": {},
+        "set_filling": {"last_tid": tid},
         "pack_progress": {},
         "subscribe": {"name": f"{RIVAL} backup", "ends": True},
         "finish": theirs,

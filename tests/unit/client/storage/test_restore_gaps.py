@@ -10,6 +10,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin
+from raftstorage.client.storage.gaps import end_copy
 from raftstorage.client.storage.transaction_reader import CommittedTransaction
 from raftstorage.ops.backups import writer
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id
@@ -37,6 +38,12 @@ def source(statuses, first=1, failing_at=0):
                 raise OSError("interrupted")
 
     return SimpleNamespace(iterator=iterator)
+
+
+def copy_and_end(other, storage):
+    """Copy through two-phase commits, which have no last step, and then do what `raftstorage end-copy` does."""
+    copy(other, storage)
+    end_copy(storage.cluster, storage.lastTransaction())
 
 
 @pytest.mark.parametrize(
@@ -80,7 +87,7 @@ def test_an_aborted_packed_transaction_leaves_no_gap(tmp_path):
         assert storage.lastPack() == Z64
 
 
-@pytest.mark.parametrize("copy_all", [copy, lambda other, storage: storage.copyTransactionsFrom(other)])
+@pytest.mark.parametrize("copy_all", [copy_and_end, lambda other, storage: storage.copyTransactionsFrom(other)])
 def test_repeated_copies_keep_earlier_history(tmp_path, copy_all):
     for first, statuses in (1, "  "), (5, "    pp"), (9, "        p"):
         with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
@@ -134,7 +141,7 @@ def test_a_backup_cannot_restore_a_segment_that_ends_inside_a_gap(tmp_path, monk
 
 
 @pytest.mark.parametrize("statuses", ["ppp", " pp"])
-@pytest.mark.parametrize("copy_all", [copy, lambda other, storage: storage.copyTransactionsFrom(other)])
+@pytest.mark.parametrize("copy_all", [copy_and_end, lambda other, storage: storage.copyTransactionsFrom(other)])
 def test_no_garbage_is_collected_in_an_unfinished_gap(tmp_path, statuses, copy_all):
     with closing(ClientStorage(f"embedded:{tmp_path}")) as storage:
         with pytest.raises(OSError, match="interrupted"):

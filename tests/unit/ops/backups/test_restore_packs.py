@@ -12,6 +12,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.filling import end_filling
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
 from raftstorage.ops.backups.writer import back_up
@@ -47,11 +48,13 @@ def test_a_restore_does_not_resume_after_garbage_collection(tmp_path, collect):
 
 
 def test_a_restore_notices_garbage_collection(tmp_path, monkeypatch):
+    """Older nodes do not refuse it, and neither do newer nodes after an operator's `end-copy`."""
     monkeypatch.setattr("raftstorage.client.storage.restore.WINDOW_TRANSACTIONS", 1)
     archive, tid = save_history(tmp_path)
 
     def pack(*_):
         if target.cluster.read_point() == tid:
+            end_filling(target.cluster, tid)
             admin.pack(target.cluster, tid, True)
 
     with (

@@ -58,7 +58,7 @@ class Sites:
     def promote(self, secondary, source, *, force=False):
         where, following = addresses_of(source), get_site_role(secondary).following
         _promote_secondary(
-            secondary, lambda: source, where, following, without_answer=force, gone=False, connect=self.connect
+            secondary, lambda: source, where, following, force=force, gone=False, connect=self.connect
         )
 
     def primaries(self):

@@ -214,7 +214,7 @@ def test_completed_promotion_is_not_reported_as_failed(
             lambda: site,
             "there:1",
             get_site_role(secondary).following,
-            without_answer=False,
+            force=False,
             gone=False,
         )
     assert ("accepts writes, and has all transactions" in capsys.readouterr().out) == is_own
@@ -258,7 +258,7 @@ def test_command_stalled_across_two_switchovers_forces_nothing(sites: Sites) -> 
         raise ClientDisconnected("its time is over")
 
     with pytest.raises(CommandError, match="switched back"):
-        _promote_secondary(secondary, reach_late, "there:1", following, without_answer=True, gone=False)
+        _promote_secondary(secondary, reach_late, "there:1", following, force=True, gone=False)
     assert get_site_role(secondary).following
 
 
@@ -286,9 +286,7 @@ def test_stalled_command_does_not_undo_a_later_switchover(
     with pytest.raises(
         (CommandError, SiteRoleRefused), match=r"stale request|in the meantime|since this command started"
     ):
-        _promote_secondary(
-            secondary, reach, "there:1", get_site_role(secondary).following, without_answer=True, gone=False
-        )
+        _promote_secondary(secondary, reach, "there:1", get_site_role(secondary).following, force=True, gone=False)
     assert get_site_role(secondary).stopped
     assert commit(primary_storage, {z64: (serial, b"2")})
 
@@ -312,16 +310,16 @@ def test_stalled_command_does_not_fence_a_site_that_was_promoted_again(
     monkeypatch.setattr("raftstorage.ops.sites.promote.set_site_role", set_role_late)
     with pytest.raises(CommandError, match="since this command started"):
         _promote_secondary(
-            secondary, lambda: site, "there:1", get_site_role(secondary).following, without_answer=True, gone=False
+            secondary, lambda: site, "there:1", get_site_role(secondary).following, force=True, gone=False
         )
     serial = commit(primary_storage, {z64: (serial, b"2")})
     assert switch_over(site, secondary, "there:1", new_takeover_id()) == serial
 
 
-@pytest.mark.parametrize("without_answer", [False, True])
+@pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("was_reached", [False, True])
 def test_cluster_that_has_replicated_nothing_is_not_force_promoted(
-    sites: Sites, storages: Storages, was_reached: bool, without_answer: bool
+    sites: Sites, storages: Storages, was_reached: bool, force: bool
 ) -> None:
     """Forcing it would fence the only site that has the database. The command does not suggest forcing either."""
     (site, secondary), (primary_storage, _) = sites, storages
@@ -329,13 +327,13 @@ def test_cluster_that_has_replicated_nothing_is_not_force_promoted(
     reserve_as_secondary(secondary, "there:1")
     if was_reached:
         Replicator(site, secondary, "there:1").begin()
-    with pytest.raises(CommandError, match=r"is empty.*--without-answer --gone") as refused:
+    with pytest.raises(CommandError, match=r"is empty.*--force --gone") as refused:
         _promote_secondary(
             secondary,
             unreachable,
             "there:1",
             get_site_role(secondary).following,
-            without_answer=without_answer,
+            force=force,
             gone=False,
         )
     assert refused.value.exit_code == EXIT_NO_RESPONSE
@@ -352,7 +350,7 @@ def test_an_empty_cluster_is_forced_if_its_site_is_gone_or_was_empty(
     if not gone:
         follower.catch_up(refresh=True)
     _promote_secondary(
-        secondary, unreachable, "there:1", get_site_role(secondary).following, without_answer=True, gone=gone
+        secondary, unreachable, "there:1", get_site_role(secondary).following, force=True, gone=gone
     )
     assert "accepts writes, but is empty" in capsys.readouterr().out
     assert not get_site_role(secondary).following

@@ -1,0 +1,68 @@
+"""Reads and changes the record that an import, a restore or a copy is filling a database. See SetFilling."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftstorage.client.errors import ClusterError
+from raftstorage.client.routing.retry import Call
+from raftstorage.proto import FILLING_LEVEL, HISTORY_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Position
+
+from .cluster import Cluster
+
+
+class FillState(NamedTuple):
+    """A database's position, and `ReadPoint.filled_to` at that position."""
+
+    position: Position
+    filled_to: bytes = b""
+
+    @property
+    def is_filling(self) -> bool:
+        return bool(self.filled_to)
+
+    @property
+    def complete_tid(self) -> bytes:
+        """The tid of the last complete state. No copy of the database may go beyond it."""
+        return self.filled_to or self.position.last_tid
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the latest state is complete. More transactions may still follow."""
+        return self.complete_tid == self.position.last_tid
+
+
+def read_fill_state(cluster: Cluster, *, local: bool = False) -> FillState:
+    """Return the state that includes every change before this call, or with `local` the state of one replica."""
+    call = Call("read_barrier", pb.ReadBarrier(with_position=True, local=local))
+    point = cluster.read(call, leader_first=True).read_point
+    return FillState(Position.from_message(point.position)._replace(last_tid=point.last_tid), point.filled_to)
+
+
+def require_complete(cluster: Cluster, *, local: bool = False) -> bytes:
+    """Return the latest tid of a database that is about to be copied. Raises ClusterError if it is incomplete."""
+    state = read_fill_state(cluster, local=local)
+    if not state.is_complete:
+        raise ClusterError(
+            f"cannot copy {cluster.location}: an import or restore into it has not finished, so objects may be "
+            "missing. Finish that first, or see `raftstorage status`"
+        )
+    return state.position.last_tid
+
+
+def begin_filling(cluster: Cluster, following: bytes = b"") -> None:
+    """Record that the database is being filled, ahead of the first transaction. Does nothing on older nodes."""
+    _send(cluster, pb.SetFilling(is_filling=True, following=following))
+
+
+def end_filling(cluster: Cluster, last: bytes, following: bytes = b"") -> None:
+    """Record that a copy has ended with the transaction `last`, unless the database has a later transaction."""
+    _send(cluster, pb.SetFilling(last_tid=last, following=following))
+
+
+def _send(cluster: Cluster, request: pb.SetFilling) -> None:
+    # Wait only for a new cluster's feature level to rise, and not for a level that an older cluster never reaches.
+    if cluster.supports_level(HISTORY_LEVEL) and cluster.limits.level >= FILLING_LEVEL:
+        cluster.call_leader(Call("set_filling", request))
