@@ -168,6 +168,8 @@ def build_options(flags: NodeFlags) -> NodeOptions:
         flags.pack_wait_seconds,
         advertise_ip=flags.advertise_ip,
         blob_store=flags.blob_store,
+        await_restore=flags.await_restore,
+        without_backup=flags.without_backup,
         max_reservation_ms=flags.max_reservation_ms,
     )
 

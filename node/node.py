@@ -238,6 +238,8 @@ class Node:
             max_reservation_ms=options.max_reservation_ms,
             blob_store=absolute_location(options.blob_store),
             follows=bool(self._upkeep.follow),
+            await_restore=options.await_restore,
+            without_backup=options.without_backup,
         )
         disk = self.disk = DiskWatcher(
             partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk),

@@ -80,6 +80,8 @@ class NodeOptions:
         read_weight: This node's relative share of reads. With 0 it serves reads only if no other node can.
         pack_wait_seconds: How long a pack waits for a subscriber (a backup or secondary site) that makes no
             progress. 0 disables waiting.
+        await_restore: A cluster without data refuses clients until its initial restore is complete.
+        without_backup: The cluster is meant to have no backup, so the metrics do not report a missing backup.
 
     Raises:
         OptionError: A value is invalid, or two options conflict.
@@ -123,6 +125,8 @@ class NodeOptions:
     advertise_ip: str = ""
     blob_store: str = ""
     max_reservation_ms: int = 10_000
+    await_restore: bool = False
+    without_backup: bool = False
 
     def __post_init__(self) -> None:
         _require_range("--id", self.node_id, 0, INTEGER_LIMIT - 1)

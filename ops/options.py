@@ -12,7 +12,9 @@ from raftstorage.proto.tids import format_tid_time, is_relative_time, parse_poin
 from raftstorage.proto.util.text import parse_duration
 
 
-def duration_option(help_text: str, *flags: str, minimum: float = 0.0, unit: str = "s") -> Any:
+def duration_option(
+    help_text: str, *flags: str, minimum: float = 0.0, unit: str = "s", envvar: str | None = None
+) -> Any:
     """Create an option that accepts a duration with an optional unit suffix.
 
     The parsed value, `minimum`, and a number without a suffix are all in `unit`.
@@ -29,7 +31,7 @@ def duration_option(help_text: str, *flags: str, minimum: float = 0.0, unit: str
             raise typer.BadParameter(f"{given!r} is less than {minimum:g}{unit}")
         return found
 
-    return typer.Option(*flags, parser=parse, metavar="DURATION", help=help_text)
+    return typer.Option(*flags, parser=parse, metavar="DURATION", help=help_text, envvar=envvar)
 
 
 def timeout_option(help_text: str, *, minimum: float = 0.1) -> Any:

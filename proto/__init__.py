@@ -70,6 +70,10 @@ QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
 UPKEEP_LEVEL = 13
 #: From this feature level on, a database records that an import, a restore or a copy is filling it.
 FILLING_LEVEL = 14
+#: From this feature level on, a subscriber records how often it runs.
+SUBSCRIBER_INTERVAL_LEVEL = 14
+#: From this feature level on, a new cluster records the progress of its initial restore.
+INITIAL_RESTORE_LEVEL = 14
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

@@ -217,7 +217,7 @@ class DatabasesRequest(_message.Message):
     def __init__(self, read_barrier: _Optional[bool] = ...) -> None: ...
 
 class DatabasesReply(_message.Message):
-    __slots__ = ("databases", "applied_index", "cluster_id", "node_id", "leader_id", "warnings", "allows_fallback")
+    __slots__ = ("databases", "applied_index", "cluster_id", "node_id", "leader_id", "warnings", "allows_fallback", "initial_restore", "awaits_restore")
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +225,8 @@ class DatabasesReply(_message.Message):
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     ALLOWS_FALLBACK_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_RESTORE_FIELD_NUMBER: _ClassVar[int]
     databases: _containers.RepeatedCompositeFieldContainer[DatabaseStatus]
     applied_index: int
     cluster_id: str
@@ -232,7 +234,9 @@ class DatabasesReply(_message.Message):
     leader_id: int
     warnings: _containers.RepeatedScalarFieldContainer[str]
     allows_fallback: bool
-    def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ...) -> None: ...
+    initial_restore: int
+    awaits_restore: bool
+    def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ..., initial_restore: _Optional[int] = ..., awaits_restore: _Optional[bool] = ...) -> None: ...
 
 class DatabaseStatus(_message.Message):
     __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "filled_to", "quota", "offloaded_bytes", "contended")
@@ -269,20 +273,22 @@ class DatabaseStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ...) -> None: ...
 
 class ChangeDatabasesRequest(_message.Message):
-    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "dry_run")
+    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "initial_restore", "dry_run")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     CREATE_FIELD_NUMBER: _ClassVar[int]
     RENAME_FIELD_NUMBER: _ClassVar[int]
     DROP_FIELD_NUMBER: _ClassVar[int]
     SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_RESTORE_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     create: CreateDatabases
     rename: RenameDatabase
     drop: DropDatabase
     set_quota: SetDatabaseQuota
+    initial_restore: int
     dry_run: bool
-    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CreateDatabases, _Mapping]] = ..., rename: _Optional[_Union[RenameDatabase, _Mapping]] = ..., drop: _Optional[_Union[DropDatabase, _Mapping]] = ..., set_quota: _Optional[_Union[SetDatabaseQuota, _Mapping]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CreateDatabases, _Mapping]] = ..., rename: _Optional[_Union[RenameDatabase, _Mapping]] = ..., drop: _Optional[_Union[DropDatabase, _Mapping]] = ..., set_quota: _Optional[_Union[SetDatabaseQuota, _Mapping]] = ..., initial_restore: _Optional[int] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class CreateDatabases(_message.Message):
     __slots__ = ("names", "if_missing", "quota")
@@ -341,7 +347,7 @@ class Followed(_message.Message):
     def __init__(self, site: _Optional[str] = ..., complete: _Optional[float] = ..., behind: _Optional[int] = ..., whole_from: _Optional[bytes] = ..., stopped: _Optional[bool] = ..., common: _Optional[bytes] = ..., untold: _Optional[bool] = ..., trouble: _Optional[str] = ...) -> None: ...
 
 class Copy(_message.Message):
-    __slots__ = ("name", "tid", "complete", "tried", "seconds", "problem", "awaited", "incomplete", "missing")
+    __slots__ = ("name", "tid", "complete", "tried", "seconds", "problem", "awaited", "incomplete", "missing", "deadline")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
@@ -351,6 +357,7 @@ class Copy(_message.Message):
     AWAITED_FIELD_NUMBER: _ClassVar[int]
     INCOMPLETE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    DEADLINE_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     complete: float
@@ -360,7 +367,8 @@ class Copy(_message.Message):
     awaited: float
     incomplete: bool
     missing: bool
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., complete: _Optional[float] = ..., tried: _Optional[float] = ..., seconds: _Optional[float] = ..., problem: _Optional[str] = ..., awaited: _Optional[float] = ..., incomplete: _Optional[bool] = ..., missing: _Optional[bool] = ...) -> None: ...
+    deadline: float
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., complete: _Optional[float] = ..., tried: _Optional[float] = ..., seconds: _Optional[float] = ..., problem: _Optional[str] = ..., awaited: _Optional[float] = ..., incomplete: _Optional[bool] = ..., missing: _Optional[bool] = ..., deadline: _Optional[float] = ...) -> None: ...
 
 class Client(_message.Message):
     __slots__ = ("id", "name", "host", "process", "program", "address", "caller", "database")

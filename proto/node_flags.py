@@ -283,6 +283,17 @@ class NodeFlags:
         Path | None,
         typer.Option(help="TLS directory with the reader role for the --follow cluster. Default: same as --tls."),
     ] = None
+    await_restore: Annotated[
+        bool,
+        typer.Option(
+            "--await-restore",
+            help="A cluster without data refuses clients until `raftstorage restore --initial` has completed.",
+        ),
+    ] = False
+    without_backup: Annotated[
+        bool,
+        typer.Option("--without-backup", help="The cluster is meant to have no backup, so no alert reports that."),
+    ] = False
     ready: Annotated[
         str, typer.Option(help="Format of the line printed when the node is ready: json or text.")
     ] = "json"

@@ -35,6 +35,12 @@ class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     UNSUPPORTED: _ClassVar[Reason]
     NO_SUCH_DATABASE: _ClassVar[Reason]
     RESERVED: _ClassVar[Reason]
+
+class InitialRestore(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    RESTORE_NOT_STARTED: _ClassVar[InitialRestore]
+    RESTORE_STARTED: _ClassVar[InitialRestore]
+    RESTORE_COMPLETE: _ClassVar[InitialRestore]
 REASON_UNSPECIFIED: Reason
 PROTOCOL_MISMATCH: Reason
 WRONG_CLUSTER: Reason
@@ -60,6 +66,9 @@ UNDO_REFUSED: Reason
 UNSUPPORTED: Reason
 NO_SUCH_DATABASE: Reason
 RESERVED: Reason
+RESTORE_NOT_STARTED: InitialRestore
+RESTORE_STARTED: InitialRestore
+RESTORE_COMPLETE: InitialRestore
 NEEDS_FIELD_NUMBER: _ClassVar[int]
 needs: _descriptor.FieldDescriptor
 
@@ -835,18 +844,20 @@ class Awaited(_message.Message):
     def __init__(self, name: _Optional[str] = ..., until: _Optional[int] = ...) -> None: ...
 
 class Subscribe(_message.Message):
-    __slots__ = ("name", "tid", "trial", "ends", "missing")
+    __slots__ = ("name", "tid", "trial", "ends", "missing", "interval")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     TRIAL_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     trial: Trial
     ends: bool
     missing: bool
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., ends: _Optional[bool] = ..., missing: _Optional[bool] = ...) -> None: ...
+    interval: int
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., ends: _Optional[bool] = ..., missing: _Optional[bool] = ..., interval: _Optional[int] = ...) -> None: ...
 
 class Trial(_message.Message):
     __slots__ = ("seconds", "problem")
@@ -871,7 +882,7 @@ class Subscriptions(_message.Message):
     def __init__(self, subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., clock: _Optional[int] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
 
 class Subscription(_message.Message):
-    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing", "owner")
+    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing", "owner", "interval")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
@@ -882,6 +893,7 @@ class Subscription(_message.Message):
     COMPLETE_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
+    INTERVAL_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     time: int
@@ -892,7 +904,8 @@ class Subscription(_message.Message):
     complete: int
     missing: bool
     owner: SubscriptionOwner
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ...) -> None: ...
+    interval: int
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ..., interval: _Optional[int] = ...) -> None: ...
 
 class SubscriptionOwner(_message.Message):
     __slots__ = ("name", "scoped")
@@ -1501,7 +1514,7 @@ class Command(_message.Message):
     def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
-    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep")
+    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep", "initial_restore")
     class Create(_message.Message):
         __slots__ = ("names", "ids", "if_missing", "quota")
         NAMES_FIELD_NUMBER: _ClassVar[int]
@@ -1540,13 +1553,15 @@ class CatalogCommand(_message.Message):
     DROP_FIELD_NUMBER: _ClassVar[int]
     SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     UPKEEP_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_RESTORE_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     create: CatalogCommand.Create
     rename: CatalogCommand.Rename
     drop: CatalogCommand.Drop
     set_quota: CatalogCommand.SetQuota
     upkeep: bytes
-    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ...) -> None: ...
+    initial_restore: InitialRestore
+    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ..., initial_restore: _Optional[_Union[InitialRestore, str]] = ...) -> None: ...
 
 class PackCommand(_message.Message):
     __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked", "closes_gap", "is_gap")

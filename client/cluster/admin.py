@@ -7,6 +7,7 @@ position, so that a pack does not remove data that they have not read yet.
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -149,6 +150,7 @@ class Subscription(NamedTuple):
         seconds: How long the last test restore took.
         problem: Why the last test restore failed, or "" if it succeeded.
         missing: Whether a backup run did not find the backup at its location.
+        interval: The seconds between the subscriber's runs, or 0 if they are unknown.
     """
 
     name: str
@@ -158,19 +160,21 @@ class Subscription(NamedTuple):
     seconds: float
     problem: str
     missing: bool = False
+    interval: float = 0.0
 
 
 class SubscriptionRefused(ClusterError):
     """The cluster refused a subscription request. The message gives the reason."""
 
 
-def subscribe(cluster: Cluster, name: str, tid: bytes) -> None:
+def subscribe(cluster: Cluster, name: str, tid: bytes, interval: float = 0.0) -> None:
     """Record that subscriber `name` has all transactions up to `tid`. A zero tid registers a new subscriber.
 
-    `name` has up to 100 printable characters. Like the other subscription functions, it raises
-    SubscriptionRefused and the errors of `Cluster.call_leader`.
+    `name` has up to 100 printable characters. `interval` is the seconds between the subscriber's runs, or 0 if
+    they are unknown. Like the other subscription functions, it raises SubscriptionRefused and the errors of
+    `Cluster.call_leader`.
     """
-    _send_subscribe(cluster, pb.Subscribe(name=name, tid=tid))
+    _send_subscribe(cluster, pb.Subscribe(name=name, tid=tid, interval=math.ceil(min(interval, 1 << 31))))
 
 
 def report_test_restore(cluster: Cluster, name: str, seconds: float, problem: str = "") -> None:
@@ -195,7 +199,7 @@ def copy_subscriptions(old_primary: Cluster, new_primary: Cluster) -> None:
     known = {each.name for each in list_subscriptions(new_primary)}
     for each in list_subscriptions(old_primary):
         if each.name not in known and not each.missing and not each.name.startswith(SITE_SUBSCRIBER_PREFIX):
-            subscribe(new_primary, each.name, each.tid)
+            subscribe(new_primary, each.name, each.tid, each.interval)
 
 
 def unsubscribe(cluster: Cluster, name: str) -> None:
@@ -217,6 +221,7 @@ def list_subscriptions(cluster: Cluster) -> list[Subscription]:
             each.trial.seconds,
             each.trial.problem,
             each.missing,
+            each.interval,
         )
         for each in found.subscriptions.subscriptions
     ]

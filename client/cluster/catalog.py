@@ -112,6 +112,10 @@ class Catalog:
         """
         return self._change(dry_run, drop=pb.DropDatabase(name=name, id=id, force=force))
 
+    def advance_initial_restore(self, state: int) -> pb.DatabasesReply:
+        """Record that the cluster's initial restore has reached an `InitialRestore`. The state never goes back."""
+        return self._change(False, initial_restore=state)
+
     def _change(self, dry_run: bool, **change: Any) -> pb.DatabasesReply:
         request = pb.ChangeDatabasesRequest(request_id=os.urandom(16), dry_run=dry_run, **change)
         has_quota = bool(request.create.quota) or request.HasField("set_quota")

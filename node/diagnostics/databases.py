@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import tid_to_seconds
 
+from .backups import is_usable_backup
 from .status import NodeStatus, leader_of
 
 
@@ -49,19 +49,8 @@ def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]
     return [_summarize(each, clients[each.id], source.clock) for each in source.databases]
 
 
-def has_state(copy: pb.Copy, last_tid: bytes) -> bool:
-    """Return whether a subscriber has saved anything. A copy of an empty database needs no transaction."""
-    return any(copy.tid) or not any(last_tid)
-
-
 def _summarize(database: pb.DatabaseStatus, clients: int, now: float) -> DatabaseSummary:
-    backups = [
-        copy.complete
-        for copy in database.copies
-        if has_state(copy, database.last_tid)
-        and not copy.missing
-        and not copy.name.startswith(SITE_SUBSCRIBER_PREFIX)
-    ]
+    backups = [copy.complete for copy in database.copies if is_usable_backup(copy, database.last_tid)]
     return DatabaseSummary(
         database,
         clients,

@@ -17,6 +17,7 @@ from raftstorage.proto.tids import next_tid, tid_to_seconds
 from raftstorage.proto.upkeep import VERIFY
 from raftstorage.proto.util.text import format_count
 
+from .backups import is_subscriber_overdue
 from .problems import split_problem
 from .status import (
     MAX_STALL_SECONDS,
@@ -52,10 +53,7 @@ MIN_HOT_SPOT_CONFLICTS, MIN_HOT_SPOT_SHARE = 30, 0.2
 #: A certificate is reported if its remaining validity is below both this time and this fraction of its lifetime.
 #: Tools that renew certificates do so when a third of the lifetime remains.
 CERTIFICATE_WARNING_SECONDS, CERTIFICATE_WARNING_SHARE = 14 * 86_400.0, 0.2
-#: A subscriber, such as a backup, is reported if its data is older than this. It allows a nightly backup to fail
-#: once.
-MAX_SUBSCRIBER_AGE_SECONDS = 1.5 * 86_400
-#: The same for the offloader's last complete pass.
+#: The offloader is reported if its last complete pass is older than this.
 MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
 #: The advice for a command that the nodes deny access to.
 TLS_ADVICE = "use --tls to give a directory with a certificate that the nodes accept"
@@ -682,9 +680,10 @@ def _check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) 
                 f"{name} is missing from its location",
                 f"mount its disk or put it back. If it was removed on purpose: raftstorage unsubscribe {word}",
             )
-        elif age > MAX_SUBSCRIBER_AGE_SECONDS:
+        elif is_subscriber_overdue(each, now):
+            old = f"{age / 86_400:.1f} days" if age >= 86_400 else f"{age / 60:.0f} minutes"
             yield Finding(
-                f"{name} is {age / 86_400:.1f} days old",
+                f"{name} is {old} old",
                 f"find out why it is not being updated. If it is no longer needed: raftstorage unsubscribe {word}",
             )
         if each.problem:

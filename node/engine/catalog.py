@@ -8,6 +8,7 @@ The catalog is stored in the `meta` family of the default database:
     "catalog:last"                  -> the number of the latest database that was created
     "catalog:request:" + log index  -> the request id of a recent change
     "catalog:upkeep"                -> the state of the upkeep jobs, if any job is configured
+    "catalog:restore"               -> the InitialRestore, once it has started
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from raftstorage.node.engine.kv import Change, KeySpace
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.slots import SLOT_COUNT
 from raftstorage.node.engine.state import SharedState
-from raftstorage.proto import QUOTAS_LEVEL
+from raftstorage.proto import INITIAL_RESTORE_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_name, is_default_name
 
@@ -33,6 +34,7 @@ MAX_REQUEST_IDS = 1000
 _PREFIX = b"catalog:"
 _ROW_KEY, _LAST_NUMBER_KEY, _REQUEST_KEY = _PREFIX + b"row:", _PREFIX + b"last", _PREFIX + b"request:"
 _QUOTA_KEY, _UPKEEP_KEY = _PREFIX + b"quota:", _PREFIX + b"upkeep"
+_RESTORE_KEY = _PREFIX + b"restore"
 _ROW = struct.Struct(">H16s")
 
 
@@ -86,6 +88,7 @@ class Catalog:
         self.rows: dict[int, DatabaseRow] = {}
         #: A serialized `UpkeepState`, which only `node.upkeep` interprets.
         self.upkeep = b""
+        self.initial_restore: int = pb.RESTORE_NOT_STARTED
         self._by_name: dict[str, DatabaseRow] = {}
         self._last_number = 0
         self._request_keys: dict[bytes, bytes] = {}  # The key of each remembered request id, oldest first.
@@ -94,6 +97,7 @@ class Catalog:
         """Load the catalog from a newly opened store."""
         rows, quotas = {0: _DEFAULT_ROW}, {}
         self._last_number, self._request_keys, self.upkeep = 0, {}, b""
+        self.initial_restore = pb.RESTORE_NOT_STARTED
         for key, sealed in scan_catalog_items(self._shared.store):
             value = unseal("meta", key, sealed)
             if key.startswith(_ROW_KEY):
@@ -106,6 +110,8 @@ class Catalog:
                 self._request_keys[value] = key
             elif key == _UPKEEP_KEY:
                 self.upkeep = value
+            elif key == _RESTORE_KEY:
+                self.initial_restore = int.from_bytes(value)
             else:
                 self._last_number = int.from_bytes(value)
         self._set_rows({number: replace(row, quota=quotas.get(number, 0)) for number, row in rows.items()})
@@ -149,6 +155,9 @@ class Catalog:
                     ("meta", _QUOTA_KEY + number.to_bytes(8), seal(quota.to_bytes(8)) if quota else None)
                 )
         self._set_rows(rows)
+        if command.initial_restore > self.initial_restore:
+            self.initial_restore = command.initial_restore
+            changes.append(("meta", _RESTORE_KEY, seal(self.initial_restore.to_bytes(1))))
         if max(rows) > self._last_number:
             self._last_number = max(rows)
             changes.append(("meta", _LAST_NUMBER_KEY, seal(self._last_number.to_bytes(8))))
@@ -175,6 +184,9 @@ class Catalog:
                 return self._rows_after_drop(command.drop)
             case "set_quota" if self._shared.supports_level(QUOTAS_LEVEL):
                 return self._rows_after_set_quota(command.set_quota)
+            case "initial_restore" if self._shared.supports_level(INITIAL_RESTORE_LEVEL):
+                if command.initial_restore in (pb.RESTORE_STARTED, pb.RESTORE_COMPLETE):
+                    return self.rows
         raise InvalidChange("unknown catalog change: this version does not support it")
 
     def _rows_after_create(self, create: pb.CatalogCommand.Create) -> dict[int, DatabaseRow]:

@@ -21,7 +21,7 @@ from raftstorage.node.engine.joint import stage_joint_commit
 from raftstorage.node.engine.kv import Change, DeleteRange, KeyValueStore
 from raftstorage.node.engine.linked_files import LinkedFiles
 from raftstorage.node.engine.reclaim import SpaceReclaimer
-from raftstorage.node.engine.schema import DATABASES_FORMAT, EPOCHS_FORMAT, STATE_KEY, StoredState
+from raftstorage.node.engine.schema import DATABASES_FORMAT, EPOCHS_FORMAT, FILLING_FORMAT, STATE_KEY, StoredState
 from raftstorage.node.engine.slots import SlotStore, slot_ranges
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.types import ApplyResult, Checkpoint, EngineError
@@ -211,7 +211,8 @@ class Databases:
             self.catalog.apply(entry.index, command, changes)
         except CatalogError as error:
             return outcome._replace(rejection=str(error))
-        self.shared.format = max(self.shared.format, DATABASES_FORMAT)
+        needed = FILLING_FORMAT if self.catalog.initial_restore else DATABASES_FORMAT
+        self.shared.format = max(self.shared.format, needed)
         # Once other databases share the store, the size of the default database has to be counted.
         if len(before) == 1:
             committed_bytes = max(0, default_bytes - self.default.blobs.upload_bytes)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from prometheus_client import Metric
 from prometheus_client.registry import Collector
+from raftstorage.node.diagnostics.backups import find_deadline
 from raftstorage.proto.admin_pb2 import Followed
 from raftstorage.proto.storage_pb2 import PackState, Subscription
 
@@ -25,6 +26,7 @@ _HELP = {
     "database_quota_used_bytes": "What counts toward the database's quota: its size and its offloaded blobs",
     "database_clients": "Number of the database's clients that are connected to this node",
     "database_commits": "Transactions of the database applied by this node",
+    "database_lacks_backup": "1 if the database has data but no backup, unless the node has --without-backup",
     "pack_running": "1 while the latest pack is running on this node",
     "pack_done": "Work completed in the current phase of the latest pack",
     "pack_size": "Total work in the current phase of the latest pack, or 0 if unknown",
@@ -45,6 +47,7 @@ _HELP = {
         "1 if a pack did not wait for the subscriber and removed data that the subscriber had not read"
     ),
     "copy_missing": "1 if a backup run did not find this backup at its location",
+    "copy_overdue": "1 if a subscriber that has declared how often it runs is late",
     "site_behind_seconds": "Time since this secondary site was last fully caught up with the primary site",
     "site_behind_transactions": (
         "Known number of the primary site's transactions that this site has not replicated yet"
@@ -71,6 +74,7 @@ class DatabaseSample(NamedTuple):
     followed: Followed | None = None
     quota: int = 0
     offloaded_bytes: int = 0
+    lacks_backup: bool = False
 
 
 class DatabaseCollector(Collector):
@@ -99,6 +103,7 @@ def _usage(database: DatabaseSample) -> Iterator[_Series]:
     yield "database_bytes", database.bytes, {}
     yield "database_clients", database.clients, {}
     yield "database_commits", database.commits, {}
+    yield "database_lacks_backup", database.lacks_backup, {}
     if database.quota:
         yield "database_quota_bytes", database.quota, {}
         yield "database_quota_used_bytes", database.bytes + database.offloaded_bytes, {}
@@ -131,6 +136,8 @@ def _subscriber(subscription: Subscription) -> Iterator[_Series]:
     yield "copy_age_seconds", time.time() - subscription.complete / 1000, labels
     yield "copy_incomplete", subscription.missed != b"", labels
     yield "copy_missing", subscription.missing, labels
+    if deadline := find_deadline(subscription):
+        yield "copy_overdue", time.time() > deadline, labels
     if subscription.tried:
         yield "copy_restored", not subscription.trial.problem, labels
         yield "copy_restore_seconds", subscription.trial.seconds, labels

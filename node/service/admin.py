@@ -254,7 +254,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             starts=self._sources.starts().times,
             planned_starts=self._sources.starts().planned,
             certificate=self._sources.certificate(),
-            copies=subscriber_statuses(engine, packing),
+            copies=subscriber_statuses(engine, packing, caller),
             followed=site_status(engine),
             filled_to=engine.filled_tid,
             pack_wanted=packing.wanted,

@@ -20,12 +20,20 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.database_names import RequestedName, readable_rows, select_database
 from raftstorage.node.service.errors import AdminError
+from raftstorage.node.service.initial_restore import awaits_restore
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.subscriptions import site_status, subscriber_statuses
 from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_valid_name
-from raftstorage.proto.storage_pb2 import NO_SUCH_DATABASE, CatalogCommand, Command, Failure, PackState
+from raftstorage.proto.storage_pb2 import (
+    NO_SUCH_DATABASE,
+    CatalogCommand,
+    Command,
+    Failure,
+    InitialRestore,
+    PackState,
+)
 from raftstorage.proto.util.text import format_count
 
 log = logging.getLogger(__name__)
@@ -80,9 +88,9 @@ class CatalogAdmin:
 
     def describe_all(self, caller: Caller) -> list[pb.DatabaseStatus]:
         """Describe the databases that the caller may read, all at the same log index."""
-        return [self._describe(row) for row in readable_rows(self._driver.databases.catalog, caller)]
+        return [self._describe(row, caller) for row in readable_rows(self._driver.databases.catalog, caller)]
 
-    def _describe(self, row: DatabaseRow) -> pb.DatabaseStatus:
+    def _describe(self, row: DatabaseRow, caller: Caller) -> pb.DatabaseStatus:
         engine, service = self._driver.databases.engines[row.number], self._services.get(row.number)
         size, objects = engine.approximate_size()
         packing = self.pack_state(row)
@@ -98,7 +106,7 @@ class CatalogAdmin:
             clients=0 if service is None else len(service.greeted_sessions()),
             packed=packing.tid,
             pack_wanted=packing.wanted,
-            copies=subscriber_statuses(engine, packing),
+            copies=subscriber_statuses(engine, packing, caller),
             followed=site_status(engine),
             filled_to=engine.filled_tid,
         )
@@ -112,6 +120,8 @@ class CatalogAdmin:
             node_id=driver.node_id,
             leader_id=driver.leader,
             allows_fallback=not driver.databases.catalog.has_had_named_databases,
+            initial_restore=driver.databases.catalog.initial_restore,
+            awaits_restore=awaits_restore(driver.databases, self._services[0].limits),
         )
 
     async def change(self, request: pb.ChangeDatabasesRequest, caller: Caller) -> pb.DatabasesReply:
@@ -180,8 +190,10 @@ class CatalogAdmin:
         """
         if request.HasField("create"):
             return self._check_create(request.create.names)
+        if request.HasField("initial_restore"):
+            return ()
         if request.HasField("set_quota"):
-            status = self._describe(self.select(request.set_quota.name, caller))
+            status = self._describe(self.select(request.set_quota.name, caller), caller)
             is_over = 0 < request.set_quota.quota < status.bytes + status.offloaded_bytes
             return [f"{status.name!r} already uses more than this quota"] if is_over else ()
         name = request.rename.name if request.HasField("rename") else request.drop.name
@@ -264,6 +276,8 @@ def _build_command(request: pb.ChangeDatabasesRequest) -> CatalogCommand:
             command.set_quota.CopyFrom(
                 CatalogCommand.SetQuota(name=request.set_quota.name, quota=request.set_quota.quota)
             )
+        case "initial_restore" if request.initial_restore in InitialRestore.values():
+            command.initial_restore = request.initial_restore  # type: ignore[assignment]
         case "drop":
             try:
                 expected = bytes.fromhex(request.drop.id)

@@ -12,6 +12,7 @@ from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.engine.schema import metadata_bytes
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.subscriber_names import redact
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure
 from raftstorage.node.transactions.parts import TransactionParts
@@ -65,7 +66,7 @@ class QuotaGuard:
             return None
         if not chunk.offset:  # the start of a refused blob would occupy the free space until the upload expires
             size = max(size, chunk.blob_size)
-        return None if self._fits(size, margins=0) else self._build_failure()
+        return None if self._fits(size, margins=0) else self._build_failure(caller)
 
     def check_parts(self, caller: Caller, transaction_id: bytes, size: int, now: float) -> pb.Failure | None:
         """Return a failure if the first `size` bytes of a tenant's large transaction do not fit.
@@ -74,7 +75,7 @@ class QuotaGuard:
         """
         if not caller.is_scoped or self._coordinator.is_in_progress(transaction_id):
             return None
-        return self._check(transaction_id, size, now, margins=1)
+        return self._check(caller, transaction_id, size, now, margins=1)
 
     def admit(
         self,
@@ -98,11 +99,11 @@ class QuotaGuard:
         if not is_retry:
             refused_tid, until = self._refused_restore
             if rest.tid > refused_tid and now < until:
-                return self._build_failure()
+                return self._build_failure(caller)
             margins = 0 if any(record.blob.upload_id and record.blob.size for record in records) else 1
             if margins and parts is None and not self._fits(size, margins=1) and self._is_shrinking(records):
                 margins = 2
-            problem = self._check(transaction_id, size, now, margins=margins)
+            problem = self._check(caller, transaction_id, size, now, margins=margins)
             if rest.tid:
                 self._refused_restore = rest.tid, now + REFUSAL_SECONDS if problem else 0.0
             if problem:
@@ -123,14 +124,16 @@ class QuotaGuard:
                     growth -= self._engine.reader.data_size(record.oid, record.base_serial)
         return growth < 0
 
-    def _check(self, transaction_id: bytes, size: int, now: float, *, margins: int) -> pb.Failure | None:
+    def _check(
+        self, caller: Caller, transaction_id: bytes, size: int, now: float, *, margins: int
+    ) -> pb.Failure | None:
         if self._refused_until.get(transaction_id, now) <= now:
             if self._fits(size, margins=margins):
                 return None
             self._refused_until[transaction_id] = now + REFUSAL_SECONDS
             if len(self._refused_until) > MAX_REMEMBERED_REFUSALS:
                 del self._refused_until[next(iter(self._refused_until))]
-        return self._build_failure()
+        return self._build_failure(caller)
 
     def _fits(self, size: int, *, margins: int) -> bool:
         quota = self._catalog.rows[self._engine.number].quota
@@ -151,7 +154,7 @@ class QuotaGuard:
         self._admitted_bytes = sum(self._admitted.values())
         self._prune_at = 2 * len(self._admitted) + _MIN_PRUNED_TRANSACTIONS
 
-    def _build_failure(self) -> pb.Failure:
+    def _build_failure(self, caller: Caller) -> pb.Failure:
         engine, row = self._engine, self._catalog.rows[self._engine.number]
         sentences = [
             f"cannot write to the database {row.name!r}: it would exceed its quota of {format_size(row.quota)}",
@@ -160,7 +163,9 @@ class QuotaGuard:
             "Delete content and pack the database, or ask the operator for a larger quota",
         ]
         if behind := [
-            repr(each.name) for each in engine.subscriptions.by_name.values() if each.tid < engine.last_tid
+            repr(redact(each, caller).name)
+            for each in engine.subscriptions.by_name.values()
+            if each.tid < engine.last_tid
         ]:
             more = " and others" if len(behind) > _MAX_NAMED_SUBSCRIBERS else ""
             names = ", ".join(behind[:_MAX_NAMED_SUBSCRIBERS])

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from raftstorage.node.engine.engine import Engine
 from raftstorage.node.pack.scheduler import PackScheduler
 from raftstorage.node.service import read_handlers as find
 from raftstorage.node.service import reservations, validation
@@ -23,6 +24,7 @@ from raftstorage.node.service.responses import (
     count_load,
     count_vote,
 )
+from raftstorage.node.service.subscriber_names import pack_reply
 from raftstorage.node.service.subscriptions import SubscriptionHandlers
 from raftstorage.node.service.tier import TierHandlers, check_blob_store, check_tier
 from raftstorage.node.service.warm_list import WarmList, check_report_loads
@@ -46,6 +48,7 @@ class Components(NamedTuple):
     tier: TierHandlers
     reservations: ReservationQueue
     warm_list: WarmList
+    engine: Engine
 
 
 def _reads(find: Find) -> Callable[[Components], Handler]:
@@ -69,9 +72,13 @@ def _pack(node: Components) -> Handler:
         if request.pack_id != logged_pack_id:
             log.info("pack requested", extra=responder.session.caller.log_fields)
             logged_pack_id = request.pack_id
-        node.packs.handle_pack(request, responder)
+        node.packs.handle_pack(request, pack_reply(node.engine, responder))
 
     return handle
+
+
+def _pack_progress(node: Components) -> Handler:
+    return lambda request, responder: node.packs.handle_progress(request, pack_reply(node.engine, responder))
 
 
 def _leave(request: pb.Leave, responder: Responder) -> None:
@@ -106,7 +113,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "tier": RequestType(lambda node: node.tier.handle, check_tier, not_leader, max_bytes=1 << 20),
     "check_blob_store": RequestType(lambda node: node.tier.check_blob_store, check_blob_store),
     "leave": RequestType(lambda node: _leave),
-    "pack_progress": RequestType(lambda node: node.packs.handle_progress),
+    "pack_progress": RequestType(_pack_progress),
     "pack": RequestType(_pack, validation.check_pack, not_leader),
     "keep_garbage": RequestType(lambda node: node.subscriptions.keep_garbage, no_leader=not_leader),
     "set_filling": RequestType(

@@ -21,6 +21,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
+from raftstorage.node.diagnostics.backups import lacks_backup
 from raftstorage.node.engine.catalog import DatabaseRow
 from raftstorage.node.engine.types import ApplyResult, DatabaseDropped, EngineError
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
@@ -49,6 +50,7 @@ from raftstorage.node.service.handshake import (
     leader_message,
     welcome_message,
 )
+from raftstorage.node.service.initial_restore import check_initial_restore
 from raftstorage.node.service.invalidations import InvalidationLog, queue_missed_invalidations
 from raftstorage.node.service.reads import ReadBarriers, ReadScheduler
 from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, build_handlers
@@ -244,6 +246,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 tier,
                 self._coordinator.reservations,
                 self.warm_list,
+                driver.engine,
             )
         )
         self.shared.add_service(self.number, self)
@@ -315,6 +318,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         engine, size = self._engine, (math.nan, math.nan)
         with suppress(EngineError, DatabaseDropped):  # the store is closed, or a snapshot is replacing it
             size = engine.approximate_size()
+        subscriptions, site = list(engine.subscriptions.by_name.values()), site_status(engine)
         return DatabaseSample(
             self.row.name if self.number else DEFAULT_DATABASE,
             not self.number,
@@ -325,8 +329,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             offloaded_bytes=engine.tier.total_bytes,
             clients=len(self.greeted_sessions()),
             commits=self._driver.transactions,
-            subscriptions=list(engine.subscriptions.by_name.values()),
-            followed=site_status(engine),
+            subscriptions=subscriptions,
+            followed=site,
+            lacks_backup=not self._limits.without_backup and lacks_backup(subscriptions, engine.last_tid, site),
         )
 
     def _on_lease_expired(self, vote: PendingTransaction) -> None:
@@ -670,6 +675,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         return (
             check_identity(hello, self.database_id, self._leader(), self._versions.protocol)
             or check_second_name(hello, found, session.requested.name or "", self._sessions)
+            or check_initial_restore(self._driver.node.databases, self._limits, session.caller, hello)
             or found
         )
 

@@ -9,15 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from raftstorage.node.diagnostics.backups import find_deadline
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.sites import MAX_SITE_ADDRESS_LENGTH
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.admission import WriteKind
 from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.admission import AdmissionControl
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.subscriber_names import is_hidden, redact
 from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupported
 from raftstorage.node.transactions.errors import leadership_lost
 from raftstorage.proto import (
@@ -37,20 +40,21 @@ from raftstorage.proto.tids import MAX_CLIENT_TID, tid_to_seconds
 from raftstorage.proto.util.text import sanitize_text
 
 
-def subscriber_statuses(engine: Engine, packing: pb.PackState) -> list[Copy]:
+def subscriber_statuses(engine: Engine, packing: pb.PackState, caller: Caller) -> list[Copy]:
     """Return the state of every subscriber, for a status response."""
     awaited = {each.name: each.until / 1000 for each in packing.awaited}
     return [
         Copy(
-            name=each.name,
+            name=redact(each, caller).name,
             tid=each.tid,
             complete=each.complete / 1000,
             tried=each.tried / 1000,
             seconds=each.trial.seconds if 0 <= each.trial.seconds <= MAX_TIME_MS / 1000 else 0.0,
-            problem=sanitize_text(each.trial.problem),
+            problem=sanitize_text(redact(each, caller).trial.problem),
             awaited=awaited.get(each.name, 0.0),
             incomplete=each.missed != b"",
             missing=each.missing,
+            deadline=find_deadline(each),
         )
         for each in engine.subscriptions.by_name.values()
     ]
@@ -94,7 +98,7 @@ def _may_change(session: ClientSession, subscription: pb.Subscription, *, remove
     but may report on it, because a backup job may have been given new credentials.
     """
     caller, owner = session.caller, subscription.owner
-    if caller.is_scoped and owner.name and not owner.scoped:
+    if is_hidden(subscription, caller):
         return False
     if not removes or has_role(session.roles, "writer"):
         return True
@@ -150,7 +154,7 @@ class SubscriptionHandlers:
         )
         if is_owner and caller.name and request.tid and self._level() >= SUBSCRIPTION_OWNERS_LEVEL:
             command.owner.name, command.owner.scoped = caller.name, caller.is_scoped
-        self._propose(pb.Command(subscribe=command), responder, self._subscriptions_event)
+        self._propose(pb.Command(subscribe=command), responder, partial(self._subscriptions_event, caller))
 
     def set_site_role(self, request: pb.Stand, responder: Responder) -> None:
         """Change this cluster's site role, or just report the role if the request contains no change.
@@ -190,14 +194,14 @@ class SubscriptionHandlers:
 
     def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
         """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""
-        responder(self._subscriptions_event())
+        responder(self._subscriptions_event(responder.session.caller))
 
     def _stamp(self) -> int:
         return int(max(0.0, self._clock()) * 1000)
 
-    def _subscriptions_event(self) -> pb.Event:
+    def _subscriptions_event(self, caller: Caller) -> pb.Event:
         engine = self._driver.engine
-        found = engine.subscriptions.by_name.values()
+        found = [redact(each, caller) for each in engine.subscriptions.by_name.values()]
         reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
         for each in reply.subscriptions:
             each.ClearField("owner")  # the names of other callers are not for tenants

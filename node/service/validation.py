@@ -83,6 +83,8 @@ class SessionLimits:
         blob_store: The location from which offloaded blobs are served, or an empty string.
         max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
         follows: The node has --follow, so its unused default database must not accept a first transaction.
+        await_restore: The node has --await-restore.
+        without_backup: The node has --without-backup.
     """
 
     max_record_bytes: int = 64 << 20
@@ -101,6 +103,8 @@ class SessionLimits:
     blob_store: str = ""
     max_reservation_ms: int = 10_000
     follows: bool = False
+    await_restore: bool = False
+    without_backup: bool = False
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:

@@ -13,7 +13,8 @@ from typing import Any
 
 import grpc
 from google.protobuf.message import Message
-from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, has_state, summarize_databases
+from raftstorage.node.diagnostics.backups import has_state
+from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, summarize_databases
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.overview import (
     DATABASE_COLUMNS,

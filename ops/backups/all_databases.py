@@ -42,6 +42,7 @@ def back_up(
     interval: float | None,
     *,
     require_existing: bool,
+    expected_every: float,
     as_json: bool,
 ) -> None:
     """Back up all databases once, or forever if `interval` is given.
@@ -52,7 +53,13 @@ def back_up(
     backups = BackupSet(open_store(location), skip_corrupt=True)
     printed_at: dict[str, float] = {}
     with BackupSetJob(
-        backups, addresses, wait_timeout, keep, require_existing=require_existing, stays_connected=bool(interval)
+        backups,
+        addresses,
+        wait_timeout,
+        keep,
+        require_existing=require_existing,
+        expected_every=expected_every,
+        stays_connected=bool(interval),
     ) as job:
         first = job.run()
         for result in chain([first], job.run_continuously(interval) if interval else ()):

@@ -96,6 +96,7 @@ class BackupSetJob(ExitStack):
         wait_timeout: Seconds to wait for the cluster.
         keep: The retention policy, or None to keep everything.
         require_existing: See `open_backup_job`.
+        expected_every: See `BackupJob`.
         stays_connected: Keep each database's connection for the next pass.
     """
 
@@ -107,6 +108,7 @@ class BackupSetJob(ExitStack):
         keep: Retention | None = None,
         *,
         require_existing: bool = False,
+        expected_every: float = 0.0,
         stays_connected: bool = False,
     ) -> None:
         super().__init__()
@@ -115,6 +117,7 @@ class BackupSetJob(ExitStack):
         self._wait_timeout = wait_timeout
         self._keep = keep
         self._require_existing = require_existing
+        self._expected_every = expected_every
         self._stays_connected = stays_connected
         self._databases: dict[str, _Database] = {}  # by the database's id in the cluster
         self._cut: Cut | None = None  # the latest cut that this job has published
@@ -255,7 +258,9 @@ class BackupSetJob(ExitStack):
                 opening = open_cluster(self._location(status), "backup", self._wait_timeout)
                 cluster = database.connection.enter_context(opening)
                 _require_id(cluster, status)
-                database.job = start_backup_job(archive, cluster, require_existing=self._require_existing)
+                database.job = start_backup_job(
+                    archive, cluster, require_existing=self._require_existing, expected_every=self._expected_every
+                )
             name = "" if is_default_name(status.name) else status.name
             archive.publish(lambda old: None if old.name == name else replace(old, name=name))
             database.progress = _add(database.progress, database.job.run(report_progress))

@@ -58,6 +58,14 @@ def make(
     every: Annotated[
         float, duration_option("With --follow, the interval at which new transactions are written.", minimum=0.1)
     ] = 5.0,
+    expect_every: Annotated[
+        float,
+        duration_option(
+            "How often a scheduler runs this command, so that the cluster can report a backup that is overdue. "
+            "The default is --every with --follow, and otherwise daily.",
+            envvar="RAFTSTORAGE_EXPECT_EVERY",
+        ),
+    ] = 0.0,
     keep: Annotated[
         str,
         typer.Option(
@@ -97,10 +105,18 @@ def make(
 
     check_addresses(from_)
     rules = parse_retention(keep) if keep else None
+    expected = every if follow and not expect_every else expect_every
     if all_:
         interval = every if follow else None
         all_databases.back_up(
-            place, from_, wait_timeout, rules, interval, require_existing=require_existing, as_json=as_json
+            place,
+            from_,
+            wait_timeout,
+            rules,
+            interval,
+            require_existing=require_existing,
+            expected_every=expected,
+            as_json=as_json,
         )
         return
     archive = Archive(open_store(place), skip_corrupt=True)
@@ -111,7 +127,9 @@ def make(
     elif keep and (enclosing := find_enclosing_set(archive.store)):
         rules = None
         echo(f"warning: --keep is not applied to one database of {enclosing}. Prune that location", err=True)
-    with open_backup_job(archive, from_, wait_timeout, keep=rules, require_existing=require_existing) as run:
+    with open_backup_job(
+        archive, from_, wait_timeout, keep=rules, require_existing=require_existing, expected_every=expected
+    ) as run:
         try:
             with ProgressBars().track_bytes("backing up", run.estimate_initial_bytes()) as moved:
                 done = run.run(moved)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses, locate_siblings, require_existing
@@ -50,6 +51,14 @@ def restore(
         bool, typer.Option("--dry-run", help="With --in-place, only show what would change.")
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --in-place, do not ask for confirmation.")] = False,
+    initial: Annotated[
+        bool,
+        typer.Option(
+            "--initial",
+            help="Restore every database into a new cluster whose nodes have --await-restore, and then let "
+            "clients in. Does nothing if that cluster has been restored.",
+        ),
+    ] = False,
 ) -> None:
     """Restore a database from a backup, optionally to a point in time.
 
@@ -61,6 +70,7 @@ def restore(
     """
     from raftstorage.ops.backups.gc_mark import has_backup_mark
     from raftstorage.ops.backups.in_place_command import run_in_place
+    from raftstorage.ops.backups.initial_restore import begin_initial_restore, complete_initial_restore
     from raftstorage.ops.backups.restore import is_empty_directory
     from raftstorage.ops.backups.restore_targets import (
         restore_to_cluster,
@@ -72,6 +82,9 @@ def restore(
 
     if (directory is None) == (not to):
         raise CommandError("give either --dir, for a new data directory, or --to, for a running cluster", 2)
+    if initial and (in_place or storage or not to):
+        raise CommandError("--initial cannot be combined with --dir, --storage or --in-place: use --to", 2)
+    all_ = all_ or initial
     if all_ and storage:
         raise CommandError("--all cannot be combined with --storage: remove one of them", 2)
     if (with_ or dry_run) and not in_place:
@@ -102,6 +115,9 @@ def restore(
             wait_timeout=wait_timeout,
         )
         return
+    if initial and not begin_initial_restore(Catalog(to, timeout=wait_timeout)):
+        print_result("the cluster has already been restored; nothing was changed", {"skipped": True}, as_json)
+        return
     begun = time.monotonic()
     sources = select_all(place, at) if all_ else [select_one(place, storage, at)]
     if not all_ and has_backup_mark(sources[0].archive):
@@ -114,6 +130,8 @@ def restore(
         tids = restore_to_cluster(sources, to, wait_timeout)
     else:
         tids = restore_to_directory(sources, directory, wait_timeout)
+    if initial:
+        complete_initial_restore(Catalog(to, timeout=wait_timeout))
     seconds, last = time.monotonic() - begun, max(tids.values())
     fields: dict[str, Any] = {"last": last.hex(), "seconds": round(seconds, 3)}
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"

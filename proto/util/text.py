@@ -9,7 +9,7 @@ import re
 
 #: As in ZConfig, 1 KB has 1024 bytes.
 _SIZE_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
-_SIZE = re.compile(r"(.*?)\s*(?:([kmgt])(?:i?b)?|b)?", re.ASCII)
+_SIZE = re.compile(r"(.*?)\s*(?:([kmgt])i?b?|b)?", re.ASCII)
 _DURATION_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
 _UNIT_NAMES = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d", "week": "w"}
 _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]+)\s*", re.ASCII)
@@ -19,7 +19,7 @@ MAX_TEXT_CHARS = 100
 
 
 def parse_size(text: str) -> int:
-    """Parse a size in bytes. K, KB and KiB all mean 1024, and likewise up to T. Raises ValueError if invalid."""
+    """Parse a size in bytes. K, Ki, KB and KiB all mean 1024, and so on up to T. Raises ValueError if invalid."""
     try:
         found = _SIZE.fullmatch(text.strip().lower())
         number, factor = (found[1], _SIZE_UNITS[found[2] or ""]) if found else ("", 1)

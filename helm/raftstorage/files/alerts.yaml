@@ -225,9 +225,29 @@ groups:
           summary: The pack on {{ $labels.instance }}{{ with $labels.database }}/{{ . }}{{ end }} is making no progress.
           runbook: docs/operations/alerts.md#raftstoragepackstalls
 
+      - alert: RaftStorageNoBackup
+        # A new database has no backup until the next run, which is within an hour by default.
+        expr: min by (namespace, job, database) (raftstorage_database_lacks_backup) == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: The database {{ $labels.job }}/{{ $labels.database }} has data, but no backup of it has succeeded.
+          runbook: docs/operations/alerts.md#raftstoragenobackup
+
+      - alert: RaftStorageCopyOverdue
+        # Use the minimum, because a lagging node may not know about the latest backup.
+        expr: min by (namespace, job, database, copy) (raftstorage_copy_overdue) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} has stopped or keeps failing.
+          runbook: docs/operations/alerts.md#raftstoragecopyoverdue
+
       - alert: RaftStorageCopyOld
         # Use the minimum, because a lagging node may not know about the latest backup.
-        expr: min by (namespace, job, database, copy) (raftstorage_copy_age_seconds) > 1.5 * 86400
+        expr: |
+          min by (namespace, job, database, copy) (raftstorage_copy_age_seconds) > 1.5 * 86400
+            unless max by (namespace, job, database, copy) (raftstorage_copy_overdue)
         for: 1h
         labels: {severity: warning}
         annotations:

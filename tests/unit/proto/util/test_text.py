@@ -15,6 +15,8 @@ from raftstorage.proto.util.text import format_count, parse_duration, parse_perc
         (parse_size, "5000000", 5_000_000),
         (parse_size, "1_000", 1000),
         (parse_size, "20MB", 20 << 20),
+        (parse_size, "10Gi", 10 << 30),
+        (parse_size, "1.5Ki", 1536),
         (parse_size, "20 mb", 20 << 20),
         (parse_size, "128M", 128 << 20),
         (parse_size, "64MiB", 64 << 20),

@@ -1,0 +1,49 @@
+"""Decides whether a subscriber is overdue and whether a database has a backup. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
+from raftstorage.proto.storage_pb2 import Subscription
+
+#: A subscriber that has not declared its interval is overdue if its data is older than this. It allows a nightly
+#: backup to fail once.
+MAX_SUBSCRIBER_AGE_SECONDS = 1.5 * 86_400
+#: Any other subscriber is overdue if it makes no progress for this many intervals, plus the grace period.
+MAX_MISSED_INTERVALS, GRACE_SECONDS = 1.5, 600.0
+
+
+def find_deadline(subscription: Subscription) -> float:
+    """Return when a subscriber becomes overdue, or 0.0 if it has not declared its interval.
+
+    A report without progress does not count, because a job that fails at every start still reports. A subscriber
+    that makes progress, as in a long first copy, is overdue only when its data is very old.
+    """
+    if not subscription.interval:
+        return 0.0
+    allowed = subscription.interval * MAX_MISSED_INTERVALS + GRACE_SECONDS
+    oldest = max(allowed, MAX_SUBSCRIBER_AGE_SECONDS)
+    return min(subscription.moved / 1000 + allowed, subscription.complete / 1000 + oldest)
+
+
+def is_subscriber_overdue(subscriber: pb.Copy, now: float) -> bool:
+    return now > (subscriber.deadline or subscriber.complete + MAX_SUBSCRIBER_AGE_SECONDS)
+
+
+def has_state(subscriber: pb.Copy | Subscription, last_tid: bytes) -> bool:
+    """Return whether a subscriber has saved anything. A copy of an empty database needs no transaction."""
+    return any(subscriber.tid) or not any(last_tid)
+
+
+def is_usable_backup(subscriber: pb.Copy | Subscription, last_tid: bytes) -> bool:
+    """Return whether a subscriber is a backup from which the database can be restored."""
+    is_site = subscriber.name.startswith(SITE_SUBSCRIBER_PREFIX)
+    return has_state(subscriber, last_tid) and not subscriber.missing and not is_site
+
+
+def lacks_backup(subscribers: Iterable[Subscription], last_tid: bytes, site: pb.Followed | None) -> bool:
+    """Return whether a writable database has data that no backup covers."""
+    is_writable = site is None or site.untold
+    return is_writable and any(last_tid) and not any(is_usable_backup(each, last_tid) for each in subscribers)
