@@ -34,6 +34,7 @@ from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.tracing import TracedObserver, TracedTransport, Tracing
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
 from raftstorage.node.options import NodeOptions, split_address
+from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService, receiver_name
@@ -167,6 +168,7 @@ class Node:
         if restored:
             skip_terms(durable.wal)
         record_ip_hint(options.advertised, options.advertise_ip)
+        self._clock = clock = ClusterClock(identity.node_id, lambda: self.driver.membership.voters)
         self._peers = peers = PeerTransport(
             identity,
             self.metrics,
@@ -178,6 +180,7 @@ class Node:
             membership=lambda: self.driver.committed_membership,
             on_handshake=self._on_peer_handshake,
             local_status=self._local_status,
+            clock=clock,
             on_accepted=self._on_peer_accepted,
             on_refused=self._on_refused_by_peer,
         )
@@ -254,6 +257,8 @@ class Node:
             written=lambda: driver.pending_io.bytes_written + self._fetcher.received,
         )
         self.metrics.watch_disk(disk)
+        self.metrics.clock_correction.set_function(lambda: clock.report().correction)
+        self.metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
         if self._security.files is not None and self._security.files.certificate is not None:
             self.metrics.watch_certificate(self._security.files)
         await disk.poll()
@@ -262,6 +267,7 @@ class Node:
             identity=identity,
             limits=limits,
             metrics=self.metrics,
+            clock=clock.now,
             room=disk.level_for_writes,
             versions=self.versions,
             level=lambda: driver.membership.level,
@@ -427,7 +433,8 @@ class Node:
             # Prefer the address from the peer's handshake. This node's membership is out of date, and is empty if
             # the node has just joined.
             address = peer.address
-        return GrpcSnapshotSource(address, lambda: self._peers.handshaker.hello(node_id))
+        keepalive_seconds = 0.0 if peer is None else peer.keepalive_seconds
+        return GrpcSnapshotSource(address, lambda: self._peers.handshaker.hello(node_id), keepalive_seconds)
 
     def _on_snapshot_corrupt(self, directory: Path) -> None:
         """Fail the node. Snapshot files are hard links to database files, so the database is corrupt too."""
@@ -521,6 +528,7 @@ class Node:
             services=self._storage.services,
             memory=self.metrics.memory_bytes,
             certificate=self.metrics.certificate,
+            clock=self._clock.report,
             starts=lambda: self._peers.handshaker.starts or pb.Starts(),
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
         )

@@ -17,7 +17,7 @@ class StatusRequest(_message.Message):
     def __init__(self, activity: _Optional[bool] = ..., database: _Optional[str] = ..., databases: _Optional[bool] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "upkeep")
+    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "clock_correction", "is_clock_disputed", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "upkeep")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -50,6 +50,8 @@ class StatusReply(_message.Message):
     HIGHEST_ID_FIELD_NUMBER: _ClassVar[int]
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     CLOCK_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_CORRECTION_FIELD_NUMBER: _ClassVar[int]
+    IS_CLOCK_DISPUTED_FIELD_NUMBER: _ClassVar[int]
     HOLDS_FIELD_NUMBER: _ClassVar[int]
     CONTENDED_FIELD_NUMBER: _ClassVar[int]
     STARTS_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +104,8 @@ class StatusReply(_message.Message):
     highest_id: int
     activity: Activity
     clock: float
+    clock_correction: float
+    is_clock_disputed: bool
     holds: _containers.RepeatedCompositeFieldContainer[Hold]
     contended: _containers.RepeatedCompositeFieldContainer[Contended]
     starts: _containers.RepeatedScalarFieldContainer[float]
@@ -122,7 +126,7 @@ class StatusReply(_message.Message):
     is_out_of_space: bool
     connection_problems: _containers.RepeatedCompositeFieldContainer[ConnectionProblem]
     upkeep: UpkeepStatus
-    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
 
 class UpkeepStatus(_message.Message):
     __slots__ = ("settings", "state", "unpacked")
@@ -148,7 +152,7 @@ class UpkeepSettings(_message.Message):
     def __init__(self, options: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class UpkeepState(_message.Message):
-    __slots__ = ("members", "jobs")
+    __slots__ = ("members", "jobs", "trusted_time")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -158,9 +162,11 @@ class UpkeepState(_message.Message):
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[UpkeepSettings, _Mapping]] = ...) -> None: ...
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     JOBS_FIELD_NUMBER: _ClassVar[int]
+    TRUSTED_TIME_FIELD_NUMBER: _ClassVar[int]
     members: _containers.MessageMap[int, UpkeepSettings]
     jobs: _containers.RepeatedCompositeFieldContainer[UpkeepJob]
-    def __init__(self, members: _Optional[_Mapping[int, UpkeepSettings]] = ..., jobs: _Optional[_Iterable[_Union[UpkeepJob, _Mapping]]] = ...) -> None: ...
+    trusted_time: float
+    def __init__(self, members: _Optional[_Mapping[int, UpkeepSettings]] = ..., jobs: _Optional[_Iterable[_Union[UpkeepJob, _Mapping]]] = ..., trusted_time: _Optional[float] = ...) -> None: ...
 
 class UpkeepJob(_message.Message):
     __slots__ = ("name", "state", "location", "since", "last_success", "last_failure", "last_error", "failures", "next_run", "deadline", "has_passed")

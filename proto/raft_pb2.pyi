@@ -8,17 +8,31 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PeerBatch(_message.Message):
-    __slots__ = ("hello", "messages", "status")
+    __slots__ = ("hello", "messages", "status", "time", "padding")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    PADDING_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     messages: _containers.RepeatedCompositeFieldContainer[RaftMessage]
     status: PeerStatusNote
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[RaftMessage, _Mapping]]] = ..., status: _Optional[_Union[PeerStatusNote, _Mapping]] = ...) -> None: ...
+    time: PeerTime
+    padding: bytes
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., messages: _Optional[_Iterable[_Union[RaftMessage, _Mapping]]] = ..., status: _Optional[_Union[PeerStatusNote, _Mapping]] = ..., time: _Optional[_Union[PeerTime, _Mapping]] = ..., padding: _Optional[bytes] = ...) -> None: ...
+
+class PeerTime(_message.Message):
+    __slots__ = ("clock", "age", "echo")
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
+    AGE_FIELD_NUMBER: _ClassVar[int]
+    ECHO_FIELD_NUMBER: _ClassVar[int]
+    clock: float
+    age: float
+    echo: float
+    def __init__(self, clock: _Optional[float] = ..., age: _Optional[float] = ..., echo: _Optional[float] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "to_node_id", "min_protocol_version", "instance", "address", "version", "software", "starts", "history", "past", "ip_hints")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "to_node_id", "min_protocol_version", "instance", "address", "version", "software", "starts", "history", "past", "ip_hints", "keepalive_ms")
     class IpHintsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +53,7 @@ class PeerHello(_message.Message):
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     PAST_FIELD_NUMBER: _ClassVar[int]
     IP_HINTS_FIELD_NUMBER: _ClassVar[int]
+    KEEPALIVE_MS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -52,7 +67,8 @@ class PeerHello(_message.Message):
     history: str
     past: _containers.RepeatedScalarFieldContainer[str]
     ip_hints: _containers.ScalarMap[str, str]
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    keepalive_ms: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ..., keepalive_ms: _Optional[int] = ...) -> None: ...
 
 class Starts(_message.Message):
     __slots__ = ("history", "number", "marks", "inode", "times", "stopped", "planned")

@@ -168,6 +168,14 @@ class NodeMetrics:
             name + "time_seconds", "Current Unix time on this node, for detecting clock skew", registry=registry
         )
         clock.set_function(time.time)
+        self.clock_correction = Gauge(
+            name + "clock_correction_seconds",
+            "Seconds added to this node's clock because a majority of the voters overrules it",
+            registry=registry,
+        )
+        self.clock_disputed = Gauge(
+            name + "clock_disputed", "1 if the voters' clocks disagree and no majority decides", registry=registry
+        )
         self.loads = register_counter(name + "loads", "Load requests handled, by result", registry, "result")
         self.votes = register_counter(
             name + "votes", "Commit vote requests handled, by result", registry, "result"
@@ -335,7 +343,13 @@ class NodeMetrics:
         self._stalls = stalls or StallMonitor()
         self.loop_lag_max.set_function(self._stalls.max_lag)
         self.peer_connected = Gauge(
-            name + "peer_connected", "1 if the stream to the peer is connected", ["peer"], registry=registry
+            name + "peer_connected",
+            "1 if the link to the peer is up and data arrives",
+            ["peer"],
+            registry=registry,
+        )
+        self.peer_replaced = Counter(
+            name + "peer_replaced", "Links to the peer closed because nothing arrived", ["peer"], registry=registry
         )
         self.peer_dropped = Counter(
             name + "peer_dropped",

@@ -14,6 +14,7 @@ from raftstorage.node.datadir.clone_detection import CloneDetector
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.options import OptionError, split_address
+from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.versions import Versions, negotiate_version
 from raftstorage.proto import raft_pb2 as pb
@@ -71,6 +72,7 @@ class PeerInfo:
         protocol: The negotiated protocol version.
         history: The peer's timeline id, or empty if it has none.
         ip_hints: The IP addresses of the peer and of its connected peers, by advertised address. Not validated.
+        keepalive_seconds: How often the peer promises to send, or 0 if its release makes no promise.
     """
 
     node_id: int
@@ -81,6 +83,7 @@ class PeerInfo:
     protocol: int
     history: str = ""
     ip_hints: Mapping[str, str] = field(default_factory=dict)
+    keepalive_seconds: float = 0.0
 
 
 class Handshaker:
@@ -141,6 +144,7 @@ class Handshaker:
             history=membership.history,
             past=membership.past,
             ip_hints={address: ip for address in (self._address, *connected) if (ip := ip_hint(address))},
+            keepalive_ms=round(KEEPALIVE_SECONDS * 1000),
         )
 
     def read(self, batch: pb.PeerBatch, dialled_id: int = 0, live: PeerInfo | None = None) -> PeerInfo:
@@ -191,8 +195,9 @@ class Handshaker:
         _check_address(hello)
         software = _printable(hello.software)
         hints = dict(hello.ip_hints) if len(hello.ip_hints) <= MAX_IP_HINTS else {}
+        keepalive = hello.keepalive_ms / 1000
         info = PeerInfo(
-            peer, hello.instance, hello.address, hello.version, software, protocol, hello.history, hints
+            peer, hello.instance, hello.address, hello.version, software, protocol, hello.history, hints, keepalive
         )
         self.check_instance(info, live)
         if not self._clone_detector.accept(info.instance, hello.starts):

@@ -11,8 +11,10 @@ from dataclasses import dataclass
 
 log = logging.getLogger(__name__)
 
-#: Peers retry constantly, so a problem that has not recurred for this long is considered resolved.
+#: A failed dial is forgotten when the peer connects, or else when it has not recurred for this long.
 PROBLEM_TTL_SECONDS = 60.0
+#: A refused peer retries within two seconds, so a problem with an incoming stream is resolved after this long.
+INCOMING_PROBLEM_TTL_SECONDS = 6.0
 #: Maximum number of problems kept. The oldest is dropped first.
 MAX_PROBLEMS = 64
 
@@ -40,7 +42,7 @@ class ProblemTracker:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         # Keyed by peer and by whether this node dialled. With one slot per peer, the problems of the two
-        # directions would alternate and be logged repeatedly.
+        # directions would alternate and be logged repeatedly. The value includes the time at which it expires.
         self._problems: dict[tuple[int, bool], tuple[PeerProblem, float]] = {}
 
     def add(self, problem: PeerProblem, *, dialling: bool) -> bool:
@@ -50,7 +52,8 @@ class ProblemTracker:
         """
         key = (problem.node_id, dialling)
         last = self._problems.pop(key, None)
-        self._problems[key] = (problem, self._clock())
+        ttl = PROBLEM_TTL_SECONDS if dialling else INCOMING_PROBLEM_TTL_SECONDS
+        self._problems[key] = (problem, self._clock() + ttl)
         while len(self._problems) > MAX_PROBLEMS:
             del self._problems[next(iter(self._problems))]
         if last is not None and last[0] == problem:
@@ -64,10 +67,10 @@ class ProblemTracker:
             self._problems.pop((node_id, dialling), None)
 
     def current(self) -> list[PeerProblem]:
-        """Return the unresolved problems of the last PROBLEM_TTL_SECONDS, sorted by node id."""
-        since = self._clock() - PROBLEM_TTL_SECONDS
+        """Return the unresolved problems, sorted by node id."""
+        now = self._clock()
         return sorted(
-            (problem for problem, at in self._problems.values() if at >= since), key=lambda each: each.node_id
+            (problem for problem, until in self._problems.values() if until >= now), key=lambda each: each.node_id
         )
 
 

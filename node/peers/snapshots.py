@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
 import grpc.aio
 from raftstorage.node.peers.handshake import PeerInfo
+from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS, LivenessMonitor, drop_call, probe_node
 from raftstorage.node.rpc.tls import SECURITY
 from raftstorage.node.snapshots.sender import (
     BadRequest,
@@ -21,11 +24,12 @@ from raftstorage.node.snapshots.sender import (
 )
 from raftstorage.node.snapshots.types import MAX_CHUNK_BYTES, SnapshotError, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
-from raftstorage.proto import raft_pb2_grpc
+from raftstorage.proto.transport.calls import EOF, ClientCall
 from raftstorage.proto.transport.channels import open_channel
 
 log = logging.getLogger(__name__)
 
+SNAPSHOT_METHOD = "/raftstorage.v1.Peers/Snapshot"
 #: Large enough for a manifest of 100,000 files, which is about 4 MB.
 MAX_MESSAGE_BYTES = 16 * MAX_CHUNK_BYTES
 _CODES: list[tuple[type[Exception], grpc.StatusCode]] = [
@@ -67,9 +71,16 @@ class SnapshotService:
     ) -> None:
         self._store = store
         self._on_corrupt = on_corrupt
+        self._handlers: dict[int, asyncio.Task[Any] | None] = {}  # by the receiver's node id
 
     async def serve(self, peer: PeerInfo, request: pb.SnapshotRequest, context: Any) -> None:
         """Stream a snapshot to `peer`. Chunks are read one at a time, so gRPC flow control bounds memory use."""
+        # A node fetches on one stream at a time. Its older stream is dead, and would retain the snapshot and the
+        # log for as long as a stalled proxy keeps the connection open.
+        if (older := self._handlers.get(peer.node_id)) is not None:
+            older.cancel()
+        handler = self._handlers[peer.node_id] = asyncio.current_task()
+        keepalives = asyncio.create_task(_send_keepalives(context)) if peer.keepalive_seconds else None
         try:
             async with aclosing(
                 stream_snapshot(self._store, receiver_name(peer.node_id), request, self._on_corrupt)
@@ -82,17 +93,34 @@ class SnapshotService:
                 log.error("sending a snapshot to node %d failed: %s", peer.node_id, error)
             code = next(code for kind, code in _CODES if isinstance(error, kind))
             await context.abort(code, str(error))
+        finally:
+            if keepalives is not None:
+                keepalives.cancel()
+            if self._handlers.get(peer.node_id) is handler:
+                del self._handlers[peer.node_id]
+            elif keepalives is not None:
+                drop_call(context)
+
+
+async def _send_keepalives(context: Any) -> None:
+    """Show that the stream works while the snapshot is being created, or the rate limit holds back its data."""
+    with suppress(grpc.aio.UsageError):  # the call has ended
+        while True:
+            await asyncio.sleep(KEEPALIVE_SECONDS)
+            await context.write(pb.SnapshotChunk())
 
 
 class GrpcSnapshotSource:
     """A SnapshotSource that fetches from the peer at `address` (host:port).
 
-    `hello` builds this node's handshake.
+    `hello` builds this node's handshake. `keepalive_seconds` is from the peer's handshake; if it is 0, only the
+    fetcher's timeouts end a stream that has stalled.
     """
 
-    def __init__(self, address: str, hello: Callable[[], pb.PeerHello]) -> None:
+    def __init__(self, address: str, hello: Callable[[], pb.PeerHello], keepalive_seconds: float = 0.0) -> None:
         self._address = address
         self._hello = hello
+        self._keepalive_seconds = keepalive_seconds
 
     async def open(self, request: pb.SnapshotRequest) -> AsyncGenerator[pb.SnapshotChunk, None]:
         """Yield the chunks of the requested snapshot. Raises SourceFailed if the call fails."""
@@ -102,10 +130,47 @@ class GrpcSnapshotSource:
         try:
             access = SECURITY.get().access
             async with open_channel(self._address, access, max_message_bytes=MAX_MESSAGE_BYTES) as channel:
-                chunks = raft_pb2_grpc.PeersStub(channel).Snapshot(request_with_hello)  # type: ignore[no-untyped-call]
-                async with aclosing(chunks):
-                    async for chunk in chunks:
-                        yield chunk
+                call = channel.stream_stream(SNAPSHOT_METHOD, None, pb.SnapshotChunk.FromString)()
+                try:
+                    await call.write(request_with_hello)
+                    call.done_writing()
+                    async with aclosing(self._read_chunks(call)) as chunks:
+                        async for chunk in chunks:
+                            yield chunk
+                finally:
+                    call.cancel()
+        except asyncio.InvalidStateError as error:
+            raise SourceFailed(f"{self._address}: {error}") from error
         except grpc.aio.AioRpcError as error:
             message = f"{self._address}: {error.code().name}: {error.details()}"
             raise SourceFailed(message, final=error.code() in _NON_RETRYABLE_CODES) from error
+
+    async def _read_chunks(self, call: ClientCall) -> AsyncGenerator[pb.SnapshotChunk, None]:
+        """Yield the chunks of `call` without its keepalives, and an empty chunk while a chunk arrives slowly."""
+        while True:
+            # Silence counts only while this node waits. While it is busy, flow control holds back the peer.
+            read, dead = asyncio.create_task(_read_message(call)), asyncio.create_task(self._wait_until_dead(call))
+            try:
+                partial_bytes = 0
+                while not (await asyncio.wait((read, dead), timeout=1, return_when=asyncio.FIRST_COMPLETED))[0]:
+                    if partial_bytes != (partial_bytes := call.partial_bytes()):
+                        yield pb.SnapshotChunk()
+                if not read.done():
+                    raise SourceFailed(f"{self._address}: nothing arrives on the connection")
+            finally:
+                read.cancel()
+                dead.cancel()
+            if (chunk := read.result()) is EOF:
+                return
+            if chunk.WhichOneof("kind") is not None:
+                yield chunk
+
+    async def _wait_until_dead(self, call: ClientCall) -> None:
+        if not self._keepalive_seconds:
+            await asyncio.Event().wait()
+        probe = partial(probe_node, self._address)
+        await LivenessMonitor(self._keepalive_seconds, call.partial_bytes, probe).wait_until_dead()
+
+
+async def _read_message(call: ClientCall) -> Any:
+    return await call.read()

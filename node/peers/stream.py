@@ -6,13 +6,22 @@ Invalid messages are dropped during decoding, before they reach the Raft core.
 from __future__ import annotations
 
 import asyncio
+import math
+import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import grpc.aio
+from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
+from raftstorage.node.peers.liveness import (
+    DEFAULT_KEEPALIVE_SECONDS,
+    KEEPALIVE_SECONDS,
+    LivenessMonitor,
+    drop_call,
+)
 from raftstorage.node.raft.types import Entry, EntryKind, Message, MessageType
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.rpc.server import cancel_tasks, wait_for_writer
@@ -36,9 +45,12 @@ MAX_BATCH_BYTES = 1 << 20
 MIN_SPLICED_BYTES = 64 << 10
 #: Minimum interval between status updates to a peer.
 STATUS_INTERVAL_SECONDS = 0.2
-#: Keepalive interval. Two followers may have no traffic, and most proxies close a stream that is idle for a
-#: minute.
-KEEPALIVE_SECONDS = 10.0
+#: Minimum interval between batches with the time and with padding.
+TIME_INTERVAL_SECONDS = 0.9
+#: A peer's time is ignored if it may have been in transit for longer than this.
+MAX_TIME_DELAY_SECONDS = 10.0
+#: The padding has the size of a TCP segment, up to that of a jumbo frame.
+MAX_PADDING_BYTES = 9000
 
 # missing from the type stubs
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
@@ -50,6 +62,17 @@ def estimate_size(message: Message) -> int:
     for entry in message.entries:
         size += len(entry.data) + _ENTRY_OVERHEAD
     return size
+
+
+def make_padding(stream: Call) -> bytes:
+    """Return enough bytes to fill a packet of the stream's connection."""
+    try:
+        size = stream.connection.transport.get_extra_info("socket").getsockopt(
+            socket.IPPROTO_TCP, socket.TCP_MAXSEG
+        )
+    except (AttributeError, OSError, ValueError):  # not TCP, or already closed
+        return b""
+    return bytes(min(size, MAX_PADDING_BYTES))
 
 
 def encode(message: Message, batch: pb.PeerBatch | None = None) -> pb.RaftMessage:
@@ -219,6 +242,12 @@ class LinkOwner(Protocol):
     def on_invalid_message(self, link: Link) -> None:
         """Handle a batch from which invalid messages were dropped."""
 
+    async def probe(self, link: Link) -> bool:
+        """Return whether the peer of a silent link answers on a new connection."""
+
+    def on_link_dead(self, link: Link) -> None:
+        """Handle a link that is about to be closed because nothing arrives."""
+
     def on_link_closed(self, link: Link) -> None:
         """Handle the end of the link. This is called a second time after cleanup."""
 
@@ -227,6 +256,7 @@ class Link:
     """An established stream between this node and `peer`.
 
     `dialled` is True if this node opened the stream. `local_status` returns the status to send to the peer.
+    `clock` has the time to send to the peer, and receives the peer's time.
     """
 
     def __init__(
@@ -235,6 +265,7 @@ class Link:
         node_id: int,
         owner: LinkOwner,
         local_status: Callable[[], PeerStatus] | None,
+        clock: ClusterClock | None,
         *,
         dialled: bool,
     ) -> None:
@@ -251,8 +282,18 @@ class Link:
         self._owner = owner
         self._local_status = local_status
         self._status_due = 0.0  # event loop time
-        self._has_received = False
+        self._clock = clock
+        self._opened_at = asyncio.get_running_loop().time()
+        self._time_due = 0.0  # event loop time
+        self._peer_age = 0.0  # the latest `PeerTime.age` received
+        self._batches_received = 0
+        self._monitor: LivenessMonitor | None = None
         self._direct: Call | None = None  # set once messages can bypass the queue
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether data from the peer is overdue."""
+        return self._monitor is not None and self._monitor.is_silent
 
     def send(self, message: Message) -> bool:
         """Send a message immediately if the queue is empty, and otherwise queue it.
@@ -267,29 +308,45 @@ class Link:
     async def run(self, stream: Call, *first: pb.PeerBatch) -> None:
         """Send the batches in `first`, then exchange messages until the stream ends or `closing` is set.
 
-        An error of the stream is re-raised.
+        The link sets `closing` itself if the stream is dead. An error of the stream is re-raised.
         """
         writer = asyncio.create_task(self._write(stream, first))
         tasks: list[asyncio.Task[Any]] = [
             asyncio.create_task(stream.consume(self._handle_batch)),
             writer,
             asyncio.create_task(self.closing.wait()),
+            asyncio.create_task(self._close_when_dead(stream)),
         ]
         try:
             done, _pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             self._owner.on_link_closed(self)
             self.outbox.close()
-            await wait_for_writer(writer)
+            if not self.is_silent:
+                await wait_for_writer(writer)
         finally:
             self._owner.on_link_closed(self)
             await cancel_tasks(*tasks)
+            if self.is_silent:
+                drop_call(stream)
         for task in done:
             task.result()
 
+    async def _close_when_dead(self, stream: Call) -> None:
+        self._monitor = LivenessMonitor(
+            self.peer.keepalive_seconds or DEFAULT_KEEPALIVE_SECONDS,
+            lambda: (self._batches_received, stream.partial_bytes()),
+            lambda: self._owner.probe(self),
+        )
+        await self._monitor.wait_until_dead()
+        self._owner.on_link_dead(self)
+        self.closing.set()
+
     def _handle_batch(self, batch: pb.PeerBatch) -> None:
-        if not self._has_received:
-            self._has_received = True
+        self._batches_received += 1
+        if self._batches_received == 1:
             self._owner.on_first_batch(self)
+        if batch.HasField("time"):
+            self._handle_time(batch.time)
         if batch.HasField("status"):
             self.status = PeerStatus(batch.status.disk_full, batch.status.applied_index)
             self._owner.on_status(self)
@@ -302,6 +359,14 @@ class Link:
             self._owner.on_invalid_message(self)
         if messages:
             self._owner.receive(messages)
+
+    def _handle_time(self, reading: pb.PeerTime) -> None:
+        self._peer_age = reading.age
+        # The peer read its clock after it had received `echo`. A reading that waited in a proxy, or in the socket
+        # while this process was stopped, would make the peer's clock look slow.
+        delay = asyncio.get_running_loop().time() - self._opened_at - reading.echo
+        if self._clock is not None and delay <= MAX_TIME_DELAY_SECONDS and math.isfinite(reading.clock):
+            self._clock.record(self.peer.node_id, reading.clock)
 
     async def _write(self, stream: Call, first: Sequence[pb.PeerBatch]) -> None:
         stream.use_large_buffers()
@@ -320,7 +385,10 @@ class Link:
 
     def _send_batch(self, stream: Call, messages: Sequence[Message]) -> Awaitable[None]:
         """Send `messages` in one batch. See `Call.send` for the result."""
-        batch = self._attach_status(pb.PeerBatch())
+        batch = pb.PeerBatch()
+        now = asyncio.get_running_loop().time()
+        if now >= self._status_due:
+            self._attach_notes(batch, stream, now)
         pieces: list[bytes] = []  # serialized batches that follow each other are parsed as one batch
         for message in messages:
             if message.entries and len(message.entries[0].data) >= MIN_SPLICED_BYTES:
@@ -332,13 +400,16 @@ class Link:
             return stream.send_pieces((*pieces, batch.SerializeToString()))
         return stream.send(batch.SerializeToString())
 
-    def _attach_status(self, batch: pb.PeerBatch) -> pb.PeerBatch:
-        """Add this node's status to `batch` if an update is due."""
-        now = asyncio.get_running_loop().time()
-        if self._local_status is not None and now >= self._status_due:
-            self._status_due = now + STATUS_INTERVAL_SECONDS
+    def _attach_notes(self, batch: pb.PeerBatch, stream: Call, now: float) -> None:
+        """Add this node's status to `batch`, and its time and the padding if they are due."""
+        self._status_due = now + STATUS_INTERVAL_SECONDS
+        if self._clock is not None and now >= self._time_due:
+            self._time_due = now + TIME_INTERVAL_SECONDS
+            own = pb.PeerTime(clock=self._clock.wall_clock(), age=now - self._opened_at, echo=self._peer_age)
+            batch.time.CopyFrom(own)
+            batch.padding = make_padding(stream)
+        if self._local_status is not None:
             note = self._local_status()
             batch.status.SetInParent()  # mark the field as present, even if all values are zero
             batch.status.disk_full = note.disk_full
             batch.status.applied_index = note.applied_index
-        return batch

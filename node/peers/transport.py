@@ -10,6 +10,8 @@ Two streams can therefore be opened concurrently. Both sides keep the stream tha
 newer stream if the same node dialled both. If the lower id receives a dial while its own stream is open or being
 opened, it delays its response by up to a second. The peer cancels its dial as soon as it sees the other stream. If
 the peer does not cancel, that stream must be dead on the peer's side.
+
+Either side closes a stream on which nothing arrives; see `liveness`.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.monitoring.metrics import NodeMetrics
+from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import (
     REFUSAL_KEY,
     Handshaker,
@@ -37,7 +40,8 @@ from raftstorage.node.peers.handshake import (
     refusal_kind,
 )
 from raftstorage.node.peers.health import PeerProblem, ProblemTracker
-from raftstorage.node.peers.stream import EOF, MAX_QUEUE_BYTES, MAX_QUEUE_MESSAGES, Link, PeerStatus
+from raftstorage.node.peers.liveness import probe_node
+from raftstorage.node.peers.stream import EOF, MAX_QUEUE_BYTES, MAX_QUEUE_MESSAGES, Link, PeerStatus, make_padding
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Message
 from raftstorage.node.replica.admission import Amount
@@ -198,6 +202,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
     Args:
         receive: Called with the valid messages of each received batch.
         local_status: Returns this node's status, which is sent to the peers periodically.
+        clock: Exchanges its time with the peers.
         on_accepted: Called on the event loop with the peer of every new link. Exceptions are logged.
         on_refused: Called when a peer refuses this node, once per reason. Exceptions are logged.
     """
@@ -215,6 +220,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         membership: Callable[[], Membership] = Membership,
         on_handshake: Callable[[pb.PeerHello], None] = lambda hello: None,
         local_status: Callable[[], PeerStatus] | None = None,
+        clock: ClusterClock | None = None,
         on_accepted: Callable[[PeerInfo], None] = lambda peer: None,
         on_refused: Callable[[PeerProblem], None] = lambda problem: None,
     ) -> None:
@@ -229,6 +235,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         self._node_id = identity.node_id
         self._metrics = metrics
         self._local_status = local_status
+        self._clock = clock
         #: The connected peers that have reported a full disk.
         self.disk_full_peers: set[int] = set()
         self._on_accepted = on_accepted
@@ -301,7 +308,8 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         for node in peers.keys() - self._addresses.keys():
             if node in self._leaving:
                 self._leaving.pop(node).cancel()
-            self._metrics.peer_connected.labels(str(node)).set(node in self._links)
+            self._export_connected(node)
+            self._metrics.peer_replaced.labels(str(node))
             self._metrics.peer_dropped.labels(str(node))
             bound = Amount(MAX_QUEUE_MESSAGES, MAX_QUEUE_BYTES)
             self._metrics.watch_queue(f"peer_{node}", bound, partial(self._queued, node))
@@ -351,15 +359,20 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
             log.info("closing the link to peer %d: it is no longer a member", node)
             self._links[node].closing.set()
 
+    def _export_connected(self, node: int) -> None:
+        self._metrics.peer_connected.labels(str(node)).set_function(partial(self.is_connected, node))
+
     def _remove_metric_labels(self, node: int) -> None:
-        for metric in (self._metrics.peer_connected, self._metrics.peer_dropped):
+        for metric in (self._metrics.peer_connected, self._metrics.peer_dropped, self._metrics.peer_replaced):
             with suppress(KeyError):
                 metric.remove(str(node))
 
     # ---- link state ----------------------------------------------------------------------------------
 
     def is_connected(self, peer: int) -> bool:
-        return peer in self._links
+        """Return whether there is a link to the peer on which data arrives. Thread-safe."""
+        link = self._links.get(peer)
+        return link is not None and not link.is_silent
 
     def peer_status(self, node_id: int) -> PeerStatus | None:
         """Return the peer's latest status, or None if the peer is disconnected or has not sent one."""
@@ -376,10 +389,13 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         # Ignore a hello that was meant for the node that had this address before, if it came from a connected peer
         # or from this node. Such a hello does not indicate a problem with its sender.
         connected = {self._node_id, *self._links}
+        # A member with a new id may have taken over the address of the member that it replaces.
+        taken_over = {link.peer.address for link in self._links.values()} - {""}
         return [
             each
             for each in self._problems.current()
-            if each.kind != RefusalKind.NODE or each.node_id not in connected
+            if (each.kind != RefusalKind.NODE or each.node_id not in connected)
+            and (each.kind or each.node_id in connected or self._addresses.get(each.node_id) not in taken_over)
         ]
 
     # ---- outgoing streams ----------------------------------------------------------------------------
@@ -392,7 +408,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         peer = dialer.peer
         try:
             async with asyncio.timeout(HELLO_TIMEOUT_SECONDS):
-                await call.write(self._hello_batch(peer))
+                await call.write(self._hello_batch(peer, call))
                 batch = await call.read()
             if batch is EOF:
                 await raise_status(call)
@@ -426,6 +442,8 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
     def _record_dial_failure(
         self, dialer: Dialer, reason: str, kind: str = "", *, refused_us: bool = False
     ) -> None:
+        if not kind and (self.is_connected(dialer.peer) or self._dialers.get(dialer.peer) is not dialer):
+            return  # another stream, or a change of the membership, has made this dial obsolete
         problem = PeerProblem(dialer.peer, f"{dialer.address}: {reason}", kind, refused_us)
         if self._problems.add(problem, dialling=True) and refused_us:
             _run_callback(self._on_refused, problem)
@@ -479,7 +497,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         # Register the link before responding, because the peer relies on the link as soon as it has the response
         # (see `_wait_for_outgoing`).
         self._register_link(link, None)
-        await link.run(stream, self._hello_batch(peer.node_id))
+        await link.run(stream, self._hello_batch(peer.node_id, stream))
 
     async def _wait_for_outgoing(self, node: int) -> None:
         """Wait up to YIELD_SECONDS while this node has, or is opening, its own stream to the peer.
@@ -507,9 +525,9 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
 
     # ---- links in either direction -------------------------------------------------------------------
 
-    def _hello_batch(self, to_node: int) -> pb.PeerBatch:
+    def _hello_batch(self, to_node: int, stream: Any) -> pb.PeerBatch:
         connected = [link.peer.address for link in self._links.values()]
-        return pb.PeerBatch(hello=self.handshaker.hello(to_node, connected))
+        return pb.PeerBatch(hello=self.handshaker.hello(to_node, connected), padding=make_padding(stream))
 
     def _record_ip_hints(self, peer: PeerInfo) -> None:
         """Record the IP hint of a new peer, and its hints for the members that are not connected to this node.
@@ -524,7 +542,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
                 dialer.request_dial()
 
     def _new_link(self, peer: PeerInfo, *, dialled: bool) -> Link:
-        return Link(peer, self._node_id, self, self._local_status, dialled=dialled)
+        return Link(peer, self._node_id, self, self._local_status, self._clock, dialled=dialled)
 
     def on_first_batch(self, link: Link) -> None:
         self._problems.clear(link.peer.node_id)
@@ -557,7 +575,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
             current.on_link_up(own=False)
         if dialer is not None:
             dialer.on_link_up(own=True)
-        self._metrics.peer_connected.labels(str(node)).set(1)
+        self._export_connected(node)
         if link.dialled:  # on an incoming link, the peer may still refuse this node's hello
             self._problems.clear(node)
         log.info(
@@ -568,15 +586,20 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         self._wake()
         _run_callback(self._on_accepted, peer)
 
+    async def probe(self, link: Link) -> bool:
+        return await probe_node(self._addresses.get(link.peer.node_id) or link.peer.address)
+
+    def on_link_dead(self, link: Link) -> None:
+        log.warning("nothing arrives from peer %d; replacing the link", link.peer.node_id)
+        self._metrics.peer_replaced.labels(str(link.peer.node_id)).inc()
+
     def on_link_closed(self, link: Link) -> None:
         node = link.peer.node_id
         if self._links.get(node) is not link:
             return
         del self._links[node]
         self.disk_full_peers.discard(node)
-        if node in self._addresses:
-            self._metrics.peer_connected.labels(str(node)).set(0)
-        else:
+        if node not in self._addresses:
             self._remove_metric_labels(node)
         log.info("peer %d is disconnected", node)
         if node in self._dialers:

@@ -19,6 +19,7 @@ from raftstorage.node.engine.verify import DatabaseScan
 from raftstorage.node.membership.join import CALL_TIMEOUT_SECONDS, identify
 from raftstorage.node.membership.members import MembershipManager, NoSuchMember
 from raftstorage.node.options import OptionError, split_address
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.peers.handshake import is_dialable
 from raftstorage.node.raft.membership import MembershipError
 from raftstorage.node.raft.types import NotLeader, Role
@@ -163,11 +164,13 @@ class StatusSources:
         memory: The memory used by the process, in bytes.
         starts: The record of the node's latest starts.
         certificate: The validity of the first to expire of the certificates that the node needs.
+        clock: How the node's clock compares with those of the other voters.
         upkeep: The settings and the state of the upkeep jobs.
     """
 
     connected: Callable[[int], bool] = lambda node: False
     sessions: Callable[[], int] = lambda: 0
+    clock: Callable[[], ClockReport] = ClockReport
     lag: Callable[[int], Lag] = lambda match: Lag(0, 0, 0, 0.0)
     problems: Callable[[], Sequence[str]] = lambda: ()
     connection_problems: Callable[[], Sequence[pb.ConnectionProblem]] = lambda: ()
@@ -213,6 +216,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             size, objects = driver.databases.approximate_size()
         received, total = self._sources.transfer()
         free, reserve = self._sources.disk()
+        clock = self._sources.clock()
         packing = self._catalog.pack_state(row)
         reply = pb.StatusReply(
             version=self._software,
@@ -232,6 +236,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             objects=objects,
             uptime_seconds=time.monotonic() - self._started,
             clock=time.time(),
+            clock_correction=clock.correction,
+            is_clock_disputed=clock.is_disputed,
             sessions=self._count_sessions(caller),
             level=membership.level,
             joint=membership.is_joint,

@@ -284,7 +284,10 @@ class SnapshotFetcher:
 async def _next_chunk(stream: _Stream, seconds: float) -> pb.SnapshotChunk | None:
     """Return the next chunk, or None at the end of the stream. Raises SourceFailed on a timeout."""
     try:
-        async with asyncio.timeout(seconds):
-            return await anext(stream, None)
+        while True:
+            async with asyncio.timeout(seconds):
+                chunk = await anext(stream, None)
+            if chunk is None or chunk.WhichOneof("kind") is not None:
+                return chunk
     except TimeoutError as error:
         raise SourceFailed(f"the source sent nothing for {seconds:g} s") from error

@@ -63,7 +63,8 @@ class SnapshotSource(Protocol):
     def open(self, request: pb.SnapshotRequest) -> AsyncGenerator[pb.SnapshotChunk, None]:
         """Open a snapshot stream, which the caller must close.
 
-        The source adds the handshake (`hello`) to `request`. Raises SourceFailed if the stream fails.
+        The source adds the handshake (`hello`) to `request`. An empty chunk reports that a part of the next chunk
+        has arrived. Raises SourceFailed if the stream fails.
         """
 
 

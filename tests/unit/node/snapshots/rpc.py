@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import threading
@@ -67,6 +68,8 @@ class Server(raft_pb2_grpc.PeersServicer):
         self.files = RecordingFiles()
         self.metrics = NodeMetrics()
         self.peers: list[str] = []
+        self.keepalive_seconds = 0.0  # of the receiver
+        self.checkpoint_seconds = 0.0
         self.refused: HelloRefused | None = None
         self.store = SnapshotStore(
             directory / "snapshots", self.checkpoint, options=options, files=self.files, observer=self.metrics
@@ -82,10 +85,11 @@ class Server(raft_pb2_grpc.PeersServicer):
         self.peers.append(context.peer())
         if self.refused is not None:
             await context.abort(self.refused.code, str(self.refused))
-        peer = PeerInfo(request.hello.node_id, "", "", 1, "", 1)
+        peer = PeerInfo(request.hello.node_id, "", "", 1, "", 1, keepalive_seconds=self.keepalive_seconds)
         await self.service.serve(peer, request, context)
 
     async def checkpoint(self, path: Path) -> State:
+        await asyncio.sleep(self.checkpoint_seconds)
         path.mkdir()
         for file in self.database.iterdir():
             os.link(file, path / file.name)

@@ -1,0 +1,185 @@
+"""A connection between nodes is alive only while data arrives."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from raftstorage.node.peers import liveness
+from raftstorage.node.peers.clock import ClusterClock
+from raftstorage.node.peers.liveness import LivenessMonitor
+from raftstorage.node.peers.snapshots import GrpcSnapshotSource
+from raftstorage.node.snapshots import FetchOptions, ServeOptions
+
+from tests.simulation.world import World
+from tests.unit.node.peers.faulty_path import FaultyPath, faulty_path, shorten_deadlines
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, message, run, until
+from tests.unit.node.snapshots import rpc
+
+MIB = 1 << 20
+
+
+def every(interval: float, until: float = 1e9, again: float = 1e9) -> Callable[[float], object]:
+    """Return the progress at each time of a peer that sends at `interval`, except between `until` and `again`."""
+    return lambda now: (now if now >= again else min(now, until)) // interval
+
+
+@pytest.mark.parametrize(
+    ("keepalive", "progress", "answers_from", "answer_seconds", "dead_by"),
+    [
+        pytest.param(0.5, every(0.5), 0, 0, None, id="healthy"),
+        pytest.param(10, every(10.1), 0, 0, None, id="idle peer of an older release"),
+        pytest.param(0.5, every(0.5, until=10), 0, 0, 13, id="stalled proxy"),
+        pytest.param(10, every(10, until=10), 0, 0, 22.5, id="stalled proxy, older release"),
+        pytest.param(0.5, every(0.5, until=10, again=25), 25, 0, None, id="peer is stopped and resumes"),
+        pytest.param(0.5, every(0.5, until=10, again=16), 0, 2.5, None, id="peer is slow on both connections"),
+        pytest.param(0.5, every(0.5, until=10), 25, 0, 26.5, id="network returns without the connection"),
+        pytest.param(0.5, every(0.5, until=10), 1e9, 0, 32.5, id="peer cannot be dialled"),
+    ],
+)
+def test_when_a_connection_is_dead(
+    keepalive: float,
+    progress: Callable[[float], object],
+    answers_from: float,
+    answer_seconds: float,
+    dead_by: float | None,
+) -> None:
+    world = World(1)
+    loop = world.new_loop("node", lambda code: None)
+    died: list[float] = []
+
+    async def probe() -> bool:
+        await asyncio.sleep(answer_seconds)
+        return loop.time() >= answers_from
+
+    async def watch() -> None:
+        await LivenessMonitor(keepalive, lambda: progress(loop.time()), probe).wait_until_dead()
+        died.append(loop.time())
+
+    with world.running():
+        task = loop.create_task(watch())
+        world.run(60, task.done)
+    assert not died if dead_by is None else dead_by - 1.5 <= died[0] <= dead_by
+
+
+@asynccontextmanager
+async def linked(
+    monkeypatch: pytest.MonkeyPatch, **options: Any
+) -> AsyncIterator[tuple[PeerNode, PeerNode, FaultyPath]]:
+    """Yield two nodes, and the path through which node 1 dials node 2. Node 2's clock is an hour ahead."""
+    shorten_deadlines(monkeypatch)
+    one = PeerNode(1, clock=ClusterClock(1, lambda: {1, 2}), **options)
+    two = PeerNode(2, clock=ClusterClock(2, lambda: {1, 2}, lambda: time.time() + 3600))
+    async with faulty_path(two.address) as path, faulty_path(one.address) as back, Nodes(0) as nodes:
+        back.max_packet_bytes = 0  # only node 1 can dial
+        for node in (two, one):
+            await nodes.start(node, {1: back.address, 2: path.address})
+        await one.reaches(two, 1)
+        await two.reaches(one, 1)
+        yield one, two, path
+
+
+def count_replaced(*nodes: PeerNode) -> float:
+    name = "raftstorage_node_peer_replaced_total"
+    return sum(node.metrics.registry.get_sample_value(name, {"peer": str(3 - node.id)}) or 0 for node in nodes)
+
+
+@pytest.mark.parametrize("directions", [("up", "down"), ("down",), ("up",)], ids="+".join)
+def test_a_stalled_link_is_replaced(monkeypatch: pytest.MonkeyPatch, directions: tuple[str, ...]) -> None:
+    monkeypatch.setattr(liveness, "MAX_SILENCE_SECONDS", 1.0)
+
+    async def work() -> None:
+        async with linked(monkeypatch) as (one, two, path):
+            path.stall(*directions)
+            one.transport.send(message(1, 2, 0, bytes(16 * MIB)))  # blocks the writer
+            await one.reaches(two, 2)
+            await two.reaches(one, 2)
+            assert count_replaced(one, two) >= 1
+            await until(lambda: not one.transport.problems() and not two.transport.problems())
+
+    run(work())
+
+
+def test_slow_transfers_and_stalls_of_the_process_are_not_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with linked(monkeypatch) as (one, two, path):
+            time.sleep(0.5)  # noqa: ASYNC251 - the stall is the fault
+            path.bytes_per_second = MIB
+            two.transport.send(message(2, 1, 7, bytes(MIB)))
+            await until(lambda: one.got[-1].context == 7)
+            assert (count_replaced(one, two), len(one.accepted)) == (0, 1)
+
+    run(work())
+
+
+def test_a_path_that_drops_large_packets_carries_no_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftstorage.node.peers.transport.HELLO_TIMEOUT_SECONDS", 0.5)
+
+    async def work() -> None:
+        async with linked(monkeypatch) as (one, two, path):
+            path.max_packet_bytes = 1400
+            await until(lambda: any("did not say hello" in each.text for each in one.transport.problems()))
+            assert not one.transport.is_connected(2)
+            assert len(one.accepted) == 1
+            path.max_packet_bytes = MIB
+            await one.reaches(two, 2)
+            assert not one.transport.problems()
+
+    run(work())
+
+
+def test_peers_exchange_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with linked(monkeypatch) as (one, two, _):
+            assert one.options["clock"].report().is_disputed
+            two.options["clock"].wall_clock = time.time
+            await until(lambda: one.options["clock"].report().is_confirmed)
+
+    run(work())
+
+
+def test_a_problem_ends_when_a_new_member_connects_from_its_address() -> None:
+    async def work() -> None:
+        async with Nodes(2) as nodes:
+            one, two = nodes.nodes.values()
+            await nodes.connected(1, 2)
+            await two.stop()
+            await until(one.transport.problems)
+            successor = await nodes.start(PeerNode(4, address=two.address), {1: one.address})
+            await successor.reaches(one, 1)
+            assert not one.transport.problems()
+
+    run(work())
+
+
+@pytest.mark.parametrize("fault", ["stalls", "slow path", "slow source"])
+def test_snapshot_transfers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    """Only a stalled stream is replaced, as often as it takes."""
+    shorten_deadlines(monkeypatch)
+    stalls = 3 if fault == "stalls" else 0
+    size = (stalls * 3 + 1) * MIB
+    options = FetchOptions(backoff_seconds=(0.01, 0.02), stall_seconds=600)
+
+    async def work() -> None:
+        database = rpc.write_files(tmp_path / "db", 1, size)
+        async with (
+            rpc.serving(tmp_path, database, ServeOptions(chunk_bytes=MIB)) as server,
+            faulty_path(server.address) as path,
+            rpc.receiving(tmp_path / "n2", options=options) as fetcher,
+        ):
+            server.keepalive_seconds = 0.05
+            server.checkpoint_seconds = 0.6 if fault == "slow source" else 0
+            path.bytes_per_second = {"slow path": MIB, "stalls": 8 * MIB}.get(fault, 0)
+            fetch = asyncio.create_task(fetcher.fetch(GrpcSnapshotSource(path.address, rpc.hello, 0.05)))
+            for number in range(stalls):
+                await until(lambda: len(server.peers) > number and fetcher.received > number * MIB)  # noqa: B023
+                path.stall("up", "down")
+            assert rpc.contents((await fetch).path) == rpc.contents(database)
+            assert len(server.peers) == stalls + 1
+
+    run(work())
