@@ -229,6 +229,13 @@ def is_left_to_rebuild(index: AnyIndex, state: Mapping[str, Any], recorded: Any)
     return recorded is None and index.is_unique
 
 
+def is_same_entry(index: AnyIndex, recorded: Any, value: Any) -> bool:
+    """Return whether a member's recorded entry stands for an indexed value. The strings of a set have no order."""
+    if recorded == value or index.kind != TEXTS or recorded is None:
+        return bool(recorded == value)
+    return sorted(" ".join(recorded).split()) == sorted(" ".join(value).split())
+
+
 def is_multivalued(value: object) -> bool:
     return _is_multivalued_class(type(value))  # type: ignore[arg-type]
 

@@ -18,10 +18,9 @@ from typing import IO, Any
 from raftstorage.client.objects.index_state import entries_of, set_entries
 
 from .index_set import IndexSet
-from .index_trees import Entries, Uniques, as_keys, unique_key
+from .index_trees import Entries, Uniques, tree_keys
 from .planner import MAX_BATCH_OBJECTS, QueryContext
 from .references import require_unreferenced
-from .tokenizer import word_weights
 from .unloading import ENTRIES_PER_MEMBER, Unloader
 
 #: Number of removed members after which the changes are flushed.
@@ -72,13 +71,8 @@ def _plan_removals(index_set: IndexSet, members: Iterable[Any], unloader: Unload
         require_unreferenced(index_set, member)
         member_id = int.from_bytes(member._p_oid)
         for name, value in entries_of(member).get(index_set.collection_id, {}).items():
-            tree = index_set.trees.get(name)
-            if isinstance(tree, Entries):
-                yield from ((name, (*key, member_id), member_id) for key in as_keys(value))
-            elif isinstance(tree, Uniques):
-                yield from ((name, unique_key(key, member_id), member_id) for key in as_keys(value))
-            elif tree is not None:
-                yield from ((name, (word, member_id), member_id) for word in word_weights(value, tree.tokenize))
+            if name in index_set.trees:
+                yield from ((name, key, member_id) for key in tree_keys(index_set.trees[name], member_id, value))
         unloader.advance(1)
 
 

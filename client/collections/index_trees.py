@@ -16,7 +16,7 @@ from BTrees.OOBTree import OOBTree, OOBucket, OOSet, OOTreeSet
 from raftstorage.client.objects.index_state import pack_text_leaf, unpack_text_leaf
 
 from .sort_keys import Key, has_none
-from .tokenizer import Tokenizer, words, words_v1
+from .tokenizer import Tokenizer, word_weights, words, words_v1
 
 #: Maximum children of an internal index node. Loading a node creates a ghost for every child, although a search
 #: needs only one.
@@ -108,6 +108,15 @@ class Count(Length):  # type: ignore[misc]
 def as_keys(indexed_value: Any) -> Iterable[Key]:
     """Return a member's indexed value, which is either one key or several, as a sequence of keys."""
     return (indexed_value,) if indexed_value and type(indexed_value[0]) is int else indexed_value
+
+
+def tree_keys(tree: Any, member_id: int, indexed_value: Any) -> set[Any]:
+    """Return the keys that an index has for a member with this indexed value."""
+    if isinstance(tree, Entries):
+        return {(*key, member_id) for key in as_keys(indexed_value)}
+    if isinstance(tree, Uniques):
+        return {unique_key(key, member_id) for key in as_keys(indexed_value)}
+    return {(word, member_id) for word in word_weights(indexed_value, tree.tokenize)}
 
 
 def leaf_of(tree: Any, key: Any) -> Any:

@@ -107,6 +107,8 @@ class ChangeSerializer:
         if is_collection(obj):
             connection.indexing.update_from([obj], 0)  # adds the members of a collection that was just discovered
             connection.indexing.forbid_replay()  # only this transaction knows a new declaration
+        if not connection.snapshot.features.can_edit_pending and oid in connection.index_state.by_oid:
+            connection.read_set.add_exclusive(obj)  # another storage would let `_p_resolveConflict` merge entries
         self._write(obj)
         if (parent := self._inline_parents.get(id(obj))) is not None:
             self._write(parent)

@@ -66,6 +66,8 @@ class RecordEncoder(Protocol):
 class PendingChanges(Protocol):
     """A transaction's uncommitted records. Implemented by `transaction.TransactionChanges`."""
 
+    past_memberships: dict[bytes, set[int]]
+
     def savepoint(self) -> Any: ...
 
     def put(self, oid: bytes, record: bytes, file: str | None, serial: bytes = ...) -> None: ...

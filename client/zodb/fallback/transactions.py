@@ -16,6 +16,7 @@ class TransactionMetaData:
 
     #: The tid before which the transaction reads. Set only by this package's connections.
     reads_before: bytes
+    maintains_indexes: bool
 
     def __init__(
         self,

@@ -111,18 +111,29 @@ def test_a_value_replaced_by_an_equal_value_is_not_lost(db: Database) -> None:
                 commit(other)
 
 
-def test_unchanged_values_do_not_prevent_a_merge(db: Database) -> None:
+def test_unchanged_values_do_not_prevent_an_undo(db: Database) -> None:
     with db.transaction() as connection:
         new = connection.root["new"] = Collection(Book, key="isbn", indexes=[each("tags")])
         shelf = [{"a": Decimal("1.0")}, set(range(0, 800, 8)), Note("text"), (Author("Ada"), date(2020, 1, 1))]
-        new.add(Book(1, tags=PersistentList(), shelf=shelf))
-    with two(db) as (one, other):
-        one.root["new"][1].tags.append("added")
-        other.root["new"][1].title = "changed"
-        commit(one)
-        commit(other)
+        new.add(Book(1, "original", tags=PersistentList(), shelf=shelf))
+    db.run(lambda connection: setattr(connection.root["new"][1], "title", "changed"))
+    tid = db.storage.lastTransaction()
+    db.run(lambda connection: connection.root["new"][1].tags.append("added"))
+    db.undo(tid)
     with db.transaction() as connection:
-        assert [book.title for book in connection.root["new"].find(tags="added")] == ["changed"]
+        assert [book.title for book in connection.root["new"].find(tags="added")] == ["original"]
+
+
+@pytest.mark.parametrize("first", [0, 1])
+@pytest.mark.parametrize(("name", "value"), [("_p_changed", True), ("title", "001")])
+def test_storing_an_unchanged_member_conflicts(db: Database, name: str, value: Any, first: int) -> None:
+    with two(db) as both:
+        both[0].root["books"][1]._p_activate()
+        setattr(both[0].root["books"][1], name, value)
+        both[1].root["books"][1].price = 5
+        commit(both[first])
+        with pytest.raises(ConflictError):
+            commit(both[1 - first])
 
 
 def test_conflict_is_resolved_after_the_indexes_left_the_cache(db: Database) -> None:
@@ -234,7 +245,7 @@ class Counter(Persistent):
         return {**theirs, "total": theirs["total"] + ours["total"] - old["total"]}
 
 
-@pytest.mark.parametrize(("indexed", "resolved"), [("total", False), ("name", True)])
+@pytest.mark.parametrize(("indexed", "resolved"), [("total", False), ("name", False), ("other", True)])
 def test_custom_conflict_resolution_keeps_the_indexes_consistent(
     db: Database, indexed: str, resolved: bool
 ) -> None:

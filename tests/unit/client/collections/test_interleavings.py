@@ -156,7 +156,7 @@ def test_a_replay_sees_a_new_reference_from_a_member_that_both_changed(connectio
     commit(other)
     order.tags.append("new")
     things.remove(0)
-    with pytest.raises(StillReferred):
+    with pytest.raises((ConflictError, StillReferred)):
         commit(connection)
 
 
