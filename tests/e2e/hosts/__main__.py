@@ -1,0 +1,93 @@
+"""The partial-failure campaign: `python -m tests.e2e.hosts [SCENARIO...]`."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import tempfile
+import threading
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tests.e2e.hosts.lab import Lab, Layout, Outcome, find_program
+from tests.e2e.hosts.network import find_skip_reason
+from tests.e2e.hosts.scenarios import SCENARIOS
+
+#: Scenarios that share a cluster. Its lists grow with each commit, and so do the commits.
+MAX_SCENARIOS_PER_CLUSTER = 6
+
+
+def format_row(outcome: Outcome) -> str:
+    pauses = ["" if each is None else f"{each:.1f} s" for each in (outcome.pause, outcome.etcd_pause)]
+    alerts = ", ".join(name.removeprefix("RaftStorage") for name in outcome.alerts)
+    verdict = "; ".join(outcome.shortfalls) or "ok"
+    return f"| {' | '.join([outcome.name, *pauses, outcome.health, alerts, verdict])} |"
+
+
+def run_cluster(directory: Path, layout: Layout, names: list[str], stop: threading.Event) -> bool:
+    """Run scenarios on a new cluster, print a row for each, and return whether all met the rule."""
+    directory.mkdir()
+    outcomes = []
+    with Lab(directory, layout) as lab:
+        try:
+            lab.start()
+            for name in names:
+                if not stop.is_set():
+                    lab.begin(name)
+                    SCENARIOS[name].run(lab)
+                    outcomes.append(lab.outcome)
+                    print(format_row(lab.outcome), flush=True)
+            lab.finish()
+        except Exception:
+            lab.expect(False, traceback.format_exc())
+        print(format_row(lab.outcome), flush=True)
+        return not any(each.shortfalls for each in (*outcomes, lab.outcome))
+
+
+def main(
+    names: Annotated[list[str] | None, typer.Argument(help="The scenarios to run. Default: all.")] = None,
+    show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
+    jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
+) -> None:
+    """Inject partial failures into clusters on separate hosts, and print the pauses of writes and the alerts.
+
+    Exit status: 0 every scenario met the rule, 1 one did not, 2 this machine cannot run the campaign.
+    """
+    if unknown := set(names or ()) - SCENARIOS.keys():
+        raise typer.BadParameter(f"unknown scenarios: {', '.join(sorted(unknown))}. See --list")
+    if show:
+        for name, each in SCENARIOS.items():
+            print(f"{name:26}{each.run.__doc__}")
+        return
+    if reason := find_skip_reason():
+        print(f"cannot run: {reason}", file=sys.stderr)
+        raise typer.Exit(2)
+    for program in ("prometheus", "etcd"):
+        if not find_program(program):
+            print(f"{program} is not installed, so its column stays empty", file=sys.stderr)
+    clusters: list[tuple[Layout, list[str]]] = []
+    for name in names or SCENARIOS:
+        layout = SCENARIOS[name].layout
+        shared = [names for each, names in clusters if each == layout and len(names) < MAX_SCENARIOS_PER_CLUSTER]
+        shared[0].append(name) if shared else clusters.append((layout, [name]))
+    directory, stop = Path(tempfile.mkdtemp(prefix="raftstorage-hosts-")), threading.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):  # the clusters must remove their mounts and namespaces
+        signal.signal(number, lambda *_: stop.set())
+    print(
+        f"logs: {directory}\n\n| Scenario | Pause | etcd | Status | Alerts | Verdict |\n|---|--:|--:|---|---|---|"
+    )
+
+    def run(cluster: tuple[Layout, list[str]]) -> bool:
+        return not stop.is_set() and run_cluster(directory / cluster[1][0], *cluster, stop)
+
+    with ThreadPoolExecutor(jobs) as pool:
+        results = list(pool.map(run, clusters))
+    raise typer.Exit(not all(results))
+
+
+if __name__ == "__main__":
+    typer.run(main)

@@ -1,0 +1,168 @@
+"""The programs that run on the hosts: `python -m tests.e2e.hosts.programs NAME ARGUMENT...`.
+
+A program with a result prints it as one line of JSON. `HOSTS_ADDRESSES` has the addresses of the nodes.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import random
+import re
+import resource
+import signal
+import socket
+import sys
+import threading
+import time
+import zlib
+from contextlib import closing, suppress
+from pathlib import Path
+
+import prometheus_client
+import raftstorage.client
+import transaction
+import ZODB
+from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage, CommitOutcomeUnknown
+from ZODB.blob import Blob
+from ZODB.POSException import ConflictError
+
+from tests.e2e.hosts.history import BALANCE, LINEARIZABLE_CLIENT, LISTS, checksum
+
+METRICS_PORT = 9441
+#: The client that uses `open()`. The others use `ZODB.DB`.
+OBJECTS_CLIENT = "c3"
+THINK_SECONDS = 0.12
+
+
+def open_database(name: str, **options):
+    addresses = os.environ["HOSTS_ADDRESSES"]
+    options |= {"tls": "certs/app", "blob_dir": f"blobs-{name}", "name": name}
+    if name == OBJECTS_CLIENT:
+        return raftstorage.client.open(f"raftstorage://{addresses}", **options)
+    return ZODB.DB(ClientStorage(addresses, **options))
+
+
+def create_objects() -> None:
+    with closing(open_database("setup")) as db, db.transaction() as connection:
+        root = connection.root()
+        root["lists"] = [PersistentList() for _ in range(LISTS)]
+        root["accounts"] = [PersistentMapping(money=BALANCE, blob=Blob(b""), crc=0) for _ in range(LISTS)]
+        root["spare"] = PersistentMapping()
+        root["cold"] = PersistentList(PersistentMapping(number=number) for number in range(300))
+
+
+class StopAfterVote:
+    """A second resource of a transaction, which stops the process between the two phases of the commit."""
+
+    def sortKey(self):
+        return "~~~~"
+
+    def tpc_vote(self, _):
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    abort = tpc_begin = commit = tpc_finish = tpc_abort = lambda self, _: None
+
+
+def _write(root, manager, event) -> None:
+    event["id"] = name = f"{event['client']}-{os.urandom(5).hex()}"
+    first, second = random.sample(range(LISTS), 2)
+    manager.get().note(f"{name} {first} {second}")
+    for number, amount in ((first, 7), (second, -7)):
+        root["lists"][number].append(name)
+        root["accounts"][number]["money"] += amount
+    if random.random() < 0.25:
+        data, account = os.urandom(random.choice((100, 5000, 60_000))), root["accounts"][first]
+        with account["blob"].open("w") as file:
+            file.write(data)
+        account["crc"] = zlib.crc32(data)
+    if (request := Path(f"{event['client']}.stop")).exists():
+        request.unlink()
+        manager.get().join(StopAfterVote())
+    manager.commit()
+
+
+def _read(root, manager, event) -> None:
+    event["seen"] = [(len(each), checksum(each)) for each in root["lists"]]
+    event["money"] = sum(each["money"] for each in root["accounts"])
+    account = random.choice(root["accounts"])
+    with account["blob"].open() as file:
+        event["blob"] = zlib.crc32(file.read()) == account["crc"]
+
+
+def run_client(name: str) -> None:
+    """Run one writer and one reader until SIGTERM. Both record one line of JSON per attempt."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    options = {LINEARIZABLE_CLIENT: {"consistency": "linearizable"}, OBJECTS_CLIENT: {}}
+    db = open_database(name, **options.get(name, {"cache_size": 1000}))
+    prometheus_client.start_http_server(METRICS_PORT)
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+
+    def repeat(operation, function):
+        manager = transaction.TransactionManager(explicit=True)
+        connection = db.connect(manager) if name == OBJECTS_CLIENT else db.open(manager)
+        while not stop.wait(THINK_SECONDS):
+            event = {"client": name, "operation": operation, "begin": time.monotonic(), "result": "ok"}
+            try:
+                manager.begin()
+                function(connection.root(), manager, event)
+            except ConflictError:
+                event["result"] = "conflict"
+            except Exception as error:
+                event["result"] = "unknown" if isinstance(error, CommitOutcomeUnknown) else "failed"
+                event["error"] = f"{type(error).__name__}: {error}"
+            history.write(json.dumps({**event, "end": time.monotonic()}) + "\n")
+            with suppress(transaction.interfaces.NoTransaction):
+                manager.abort()
+
+    with closing(db), Path(f"{name}.history").open("a", buffering=1) as history:
+        threads = [threading.Thread(target=repeat, args=each) for each in (("write", _write), ("read", _read))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+
+def dump() -> dict:
+    with closing(open_database("dump", consistency="linearizable")) as db, db.transaction() as connection:
+        notes = [each.description.decode().split() for each in db.storage.iterator()]
+        order = [note for note in notes if note and re.match(r"c\d-", note[0])]
+        return {"order": order, "lists": [list(each) for each in connection.root()["lists"]]}
+
+
+def commit_large(kind: str, mebibytes: str) -> dict:
+    """Commit one large "blob" or "record"."""
+    data, begin = os.urandom(int(mebibytes) << 20), time.monotonic()
+    with closing(open_database(f"large-{os.getpid()}")) as db, db.transaction() as connection:
+        connection.root()["spare"]["large"] = Blob(data) if kind == "blob" else PersistentMapping(data=data)
+    return {"seconds": round(time.monotonic() - begin, 1)}
+
+
+def load_uncached(count: str) -> dict:
+    """Load single objects from the nodes, one after the other."""
+    with closing(open_database("loads", cache_size=1000, read_ahead=0)) as db:
+        with db.transaction() as connection:
+            oids = [each._p_oid for each in connection.root()["cold"]]
+        for number in range(int(count)):
+            db.storage.loadBefore(oids[number % len(oids)], b"\x7f" + b"\xff" * 7)
+            time.sleep(0.002)  # as an application works between two loads
+    return {"loads": count}
+
+
+def leak_connections(node: str, port: str, count: str) -> None:
+    """Open connections and leave them idle, as a monitor or a pool with a leak does."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+    held = []
+    for _ in range(int(count)):
+        with suppress(OSError):
+            held.append(socket.create_connection((node, int(port)), timeout=0.3))
+    signal.pause()
+
+
+if __name__ == "__main__":
+    result = globals()[sys.argv[1]](*sys.argv[2:])
+    sys.stdout.write(f"\n{json.dumps(result)}\n")
