@@ -74,6 +74,8 @@ FILLING_LEVEL = 14
 SUBSCRIBER_INTERVAL_LEVEL = 14
 #: From this feature level on, a new cluster records the progress of its initial restore.
 INITIAL_RESTORE_LEVEL = 14
+#: From this feature level on, a client can discard the uploads of an aborted transaction.
+DISCARD_UPLOADS_LEVEL = 14
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000
@@ -88,6 +90,8 @@ MAX_METADATA_BYTES = 65_535
 BLOB_CHUNK_BYTES = 256 << 10
 #: The maximum size of a chunk in an upload, and in a log entry from LARGE_CHUNKS_LEVEL on.
 LARGE_CHUNK_BYTES = 4 * BLOB_CHUNK_BYTES
+#: Maximum number of uploads in one DiscardUploads request.
+MAX_DISCARDED_UPLOADS = 1000
 
 #: A secondary site whose lag exceeds this is not keeping up with the primary site.
 MAX_SITE_LAG_SECONDS = 60.0

@@ -85,7 +85,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "discard_uploads", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,7 @@ class Request(_message.Message):
     PACK_FIELD_NUMBER: _ClassVar[int]
     PACK_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     BLOB_CHUNK_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_UPLOADS_FIELD_NUMBER: _ClassVar[int]
     LOAD_BLOB_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBE_FIELD_NUMBER: _ClassVar[int]
     LIST_SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +141,7 @@ class Request(_message.Message):
     pack: Pack
     pack_progress: PackProgress
     blob_chunk: BlobChunk
+    discard_uploads: DiscardUploads
     load_blob: LoadBlob
     subscribe: Subscribe
     list_subscriptions: ListSubscriptions
@@ -154,7 +156,7 @@ class Request(_message.Message):
     check_blob_store: CheckBlobStore
     report_loads: ReportLoads
     get_warm_list: GetWarmList
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., discard_uploads: _Optional[_Union[DiscardUploads, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
     __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier", "warm_list")
@@ -1065,6 +1067,12 @@ class BlobChunk(_message.Message):
     blob_size: int
     def __init__(self, upload_id: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., restored: _Optional[bool] = ..., blob_size: _Optional[int] = ...) -> None: ...
 
+class DiscardUploads(_message.Message):
+    __slots__ = ("upload_ids",)
+    UPLOAD_IDS_FIELD_NUMBER: _ClassVar[int]
+    upload_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, upload_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
 class BlobStored(_message.Message):
     __slots__ = ("upload_id", "size")
     UPLOAD_ID_FIELD_NUMBER: _ClassVar[int]
@@ -1668,10 +1676,12 @@ class BlobFileCommand(_message.Message):
     def __init__(self, upload_id: _Optional[bytes] = ..., file: _Optional[bytes] = ..., size: _Optional[int] = ..., crc32c: _Optional[int] = ..., stamp: _Optional[int] = ...) -> None: ...
 
 class ExpireUploadsCommand(_message.Message):
-    __slots__ = ("stamp",)
+    __slots__ = ("stamp", "upload_ids")
     STAMP_FIELD_NUMBER: _ClassVar[int]
+    UPLOAD_IDS_FIELD_NUMBER: _ClassVar[int]
     stamp: int
-    def __init__(self, stamp: _Optional[int] = ...) -> None: ...
+    upload_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, stamp: _Optional[int] = ..., upload_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class CommitCommand(_message.Message):
     __slots__ = ("transaction_id", "tid", "transaction", "fragments")

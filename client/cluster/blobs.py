@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -17,7 +17,13 @@ import google_crc32c
 from raftstorage.client.errors import BlobDamaged, RequestRefused
 from raftstorage.client.routing.blobs import Chunk, Download, Upload
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL, LARGE_CHUNK_BYTES
+from raftstorage.proto import (
+    BLOB_CHUNK_BYTES,
+    DISCARD_UPLOADS_LEVEL,
+    HISTORY_LEVEL,
+    LARGE_CHUNK_BYTES,
+    MAX_DISCARDED_UPLOADS,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.files import start_writeback, sync
 from raftstorage.proto.util.malloc import keep_freed_memory
@@ -235,10 +241,22 @@ def upload(cluster: Cluster, descriptor: int, *, durable: bool = False, restored
     keep_freed_memory()
     source = FileSource(descriptor, size, durable=durable)
     flow = Upload(cluster.context, source, upload_id, size, cluster.wait_timeout, restored=restored).run()
-    cluster.run_piped("upload", flow, source)
-    source.sync()
+    try:
+        cluster.run_piped("upload", flow, source)
+        source.sync()
+    except BaseException:
+        discard_uploads(cluster, [upload_id])
+        raise
     cluster.metrics.count_blob_bytes("sent", size)
     return pb.Blob(upload_id=upload_id, size=size, crc32c=source.crc32c)
+
+
+def discard_uploads(cluster: Cluster, upload_ids: Sequence[bytes]) -> None:
+    """Ask the leader to remove uploads, without waiting. If the request is lost, the uploads expire."""
+    if cluster.limits.level >= DISCARD_UPLOADS_LEVEL:
+        for start in range(0, len(upload_ids), MAX_DISCARDED_UPLOADS):
+            request = pb.DiscardUploads(upload_ids=upload_ids[start : start + MAX_DISCARDED_UPLOADS])
+            cluster.notify("", Call("discard_uploads", request))
 
 
 class SmallUpload:

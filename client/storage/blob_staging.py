@@ -56,7 +56,8 @@ class PendingBlobs:
     def discard(self, oid: bytes) -> None:
         """Drop an object's blob file, because the object has been stored again or discarded."""
         path = self._paths.pop(oid, None)
-        self._uploaded.pop(oid, None)
+        if (uploaded := self._uploaded.pop(oid, None)) is not None:
+            remote.discard_uploads(self._cluster, [uploaded.upload_id])
         if path is not None:
             self._directory.discard(path)
 
@@ -74,8 +75,13 @@ class PendingBlobs:
                 )
         return self._uploaded
 
-    def forget_uploads(self) -> None:
-        """Make `upload` upload all files again, because the cluster has discarded the earlier uploads."""
+    def discard_uploads(self) -> None:
+        """Free the uploads in the cluster. A later `upload` uploads all files again."""
+        remote.discard_uploads(self._cluster, [each.upload_id for each in self._uploaded.values()])
+        self._uploaded.clear()
+
+    def keep_uploads(self) -> None:
+        """Leave the uploads to a commit whose outcome is unknown, and which may be sent again."""
         self._uploaded.clear()
 
     def commit(self, tid: bytes) -> None:

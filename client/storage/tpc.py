@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, Protocol
 
-from raftstorage.client.errors import ClusterError, RequestRefused
+from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
 from raftstorage.client.routing.retry import error_after_send, vote_call
 from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
@@ -399,7 +399,7 @@ class ActiveTransaction:
         if not isinstance(error, RequestRefused):
             return False
         if error.reason == pb.NO_UPLOAD and self.blobs is not None:
-            self.blobs.forget_uploads()
+            self.blobs.discard_uploads()
             return True
         with suppress(ClusterError):  # on failure, the caller reports the original error
             if (
@@ -483,6 +483,8 @@ class ActiveTransaction:
     def abort(self) -> None:
         if self._vote_sent:
             self.storage.cluster.notify("", Call("abort", pb.Abort(transaction_id=self.transaction_id)))
+        if self.blobs is not None:
+            self.blobs.discard_uploads()
 
 
 class VotedTransaction:
@@ -568,8 +570,10 @@ class VotedTransaction:
                     if self._joint_tid
                     else error_after_send(error, self.transaction_id, self._body, self.active.epoch)
                 ) from error
-        except BaseException:
+        except BaseException as error:
             invalidations.release()
+            if self.blobs is not None and isinstance(error, CommitOutcomeUnknown):
+                self.blobs.keep_uploads()
             raise
         # spooled records would flood the cache
         caches = type(records) is dict and storage.cluster.local_node is None
@@ -618,6 +622,8 @@ class VotedTransaction:
         elif self._voted_at:
             call = Call("abort", pb.Abort(transaction_id=self.transaction_id))
             self.storage.cluster.notify(self._voted_at, call)
+        if self.blobs is not None:
+            self.blobs.discard_uploads()
 
 
 _votes: VoteGroups[VotedTransaction] = VoteGroups()
@@ -658,9 +664,11 @@ def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
                     each._voted_at = ""
             except ClusterError as error:
                 raise to_zodb_error(error) from error
-    except BaseException:
+    except BaseException as failure:
         for each in votes:
             each.cluster.invalidations.release()
+            if each.blobs is not None and isinstance(failure, CommitOutcomeUnknown):
+                each.blobs.keep_uploads()
         raise
     for each in votes:
         each._joint_tid, each._joint_participants = tid, participants

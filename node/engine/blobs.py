@@ -38,7 +38,7 @@ from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.tier import Tier
 from raftstorage.node.engine.types import ApplyResult, EngineError
 from raftstorage.node.engine.validation import CommandRejected
-from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL
+from raftstorage.proto import BLOB_CHUNK_BYTES, DISCARD_UPLOADS_LEVEL, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import BlobKey
 
@@ -170,13 +170,19 @@ class Blobs:
         for count, (key, sealed) in enumerate(self._state.store.scan("uploads", b"t")):
             if read_idle_key(key)[0] >= command.stamp or count == MAX_EXPIRED_PER_COMMAND:
                 break
-            upload_id = unseal("uploads", key, sealed)
-            upload = self.find_upload(upload_id)
-            if upload is not None:
-                changes += blob_deletions(upload.number)
-                self._state.shared.wasted_bytes += upload.size
-            self._remove_upload_id(upload_id, changes)
+            self._remove_upload(unseal("uploads", key, sealed), changes)
+        if self._state.supports_level(DISCARD_UPLOADS_LEVEL):
+            for upload_id in dict.fromkeys(command.upload_ids):
+                if self.find_upload(upload_id) is not None:
+                    self._remove_upload(upload_id, changes)
         return ApplyResult(index)
+
+    def _remove_upload(self, upload_id: bytes, changes: list[Change]) -> None:
+        upload = self.find_upload(upload_id)
+        if upload is not None:
+            changes += blob_deletions(upload.number)
+            self._state.shared.wasted_bytes += upload.size
+        self._remove_upload_id(upload_id, changes)
 
     # ---- assigning blobs to records ------------------------------------------------------------------
 

@@ -140,7 +140,7 @@ class QuotaGuard:
         if not quota:
             return True
         limit = quota + margins * _margin(quota)
-        room = limit - self._used_bytes() - self._uploads.unapplied_bytes - size
+        room = limit - self._used_bytes() - self._uploads.unapplied_bytes + self._uploads.discarded_bytes - size
         if self._admitted_bytes > room:
             self._prune_admitted()
         return self._admitted_bytes <= room

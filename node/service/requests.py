@@ -87,7 +87,7 @@ def _leave(request: pb.Leave, responder: Responder) -> None:
 
 
 def _aborted() -> pb.Event:
-    """Return a follower's response to Abort and Release. Only the leader holds votes and reservations."""
+    """Return a follower's response to Abort, Release and DiscardUploads, which concern only the leader."""
     return pb.Event(aborted=pb.Aborted())
 
 
@@ -131,6 +131,9 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "blob_chunk": RequestType(
         _blob_chunk, validation.check_blob_chunk, not_leader,
         writes=True, payload_field="data",
+    ),
+    "discard_uploads": RequestType(
+        lambda node: node.writes.discard_uploads, validation.check_discard_uploads, _aborted
     ),
     "vote": RequestType(
         lambda node: node.writes.begin, validation.check_transaction_id, not_leader,

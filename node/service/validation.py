@@ -17,6 +17,7 @@ from raftstorage.proto import (
     HISTORY_LEVEL,
     INTERLEAVED_LEVEL,
     LARGE_CHUNK_BYTES,
+    MAX_DISCARDED_UPLOADS,
     MAX_METADATA_BYTES,
     MAX_PART_BYTES,
     MAX_PART_OBJECTS,
@@ -191,6 +192,12 @@ def check_allocate_oids(request: pb.AllocateOids) -> pb.Failure | None:
 def check_transaction_id(request: pb.Vote | pb.Commit | pb.Finish | pb.Abort | pb.Part) -> pb.Failure | None:
     size = len(request.transaction_id)
     return None if size == 16 else invalid(f"a transaction id must have 16 bytes, not {size}")
+
+
+def check_discard_uploads(request: pb.DiscardUploads) -> pb.Failure | None:
+    if len(request.upload_ids) > MAX_DISCARDED_UPLOADS or any(len(each) != 16 for each in request.upload_ids):
+        return invalid(f"a request can discard at most {MAX_DISCARDED_UPLOADS} uploads, with ids of 16 bytes")
+    return None
 
 
 def check_blob_chunk(chunk: pb.BlobChunk) -> pb.Failure | None:

@@ -37,7 +37,13 @@ from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure, failure_event, not_leader
 from raftstorage.node.transactions.parts import ParseResult, PartAssembler, PartLimits, TransactionParts
 from raftstorage.node.transactions.uploads import UploadScheduler
-from raftstorage.proto import HISTORY_LEVEL, IN_PLACE_LEVEL, INTERLEAVED_LEVEL, OID_SKIP_LEVEL
+from raftstorage.proto import (
+    DISCARD_UPLOADS_LEVEL,
+    HISTORY_LEVEL,
+    IN_PLACE_LEVEL,
+    INTERLEAVED_LEVEL,
+    OID_SKIP_LEVEL,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
 from raftstorage.proto.util.files import Spool
@@ -226,6 +232,11 @@ class WriteHandlers:
             responder.reject(problem)
         else:
             self.uploads.add_chunk(responder.session, request, responder)
+
+    def discard_uploads(self, request: pb.DiscardUploads, responder: Responder) -> None:
+        if self._level() >= DISCARD_UPLOADS_LEVEL:
+            self.uploads.discard(request.upload_ids)
+        responder(pb.Event(aborted=pb.Aborted()))
 
     def part(self, request: pb.Part, responder: Responder) -> None:
         """Store one part of a large transaction. The client gets a response only if the part is rejected.

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 
@@ -114,6 +115,9 @@ class UploadScheduler:
         #: Log index of the pending ExpireUploadsCommand, or 0 if there is none.
         self.expiry_index = 0
         self._next_expiry_check = 0.0
+        self._discards: dict[bytes, tuple[int, int]] = {}  # the log index and the freed bytes, by upload id
+        #: The size of the uploads whose removal is in the log, but not yet applied.
+        self.discarded_bytes = 0
 
     @property
     def waiting(self) -> Amount:
@@ -154,6 +158,20 @@ class UploadScheduler:
         self._window_use.add(0)
         self._tails[command.upload_id] = _Tail(1, command.size, chunk)
 
+    def discard(self, upload_ids: Iterable[bytes]) -> None:
+        """Propose the removal of uploads. If that fails, the uploads expire."""
+        sizes = {}
+        for upload_id in upload_ids:
+            size = self._engine.blobs.upload_size(upload_id)
+            if (size is not None or upload_id in self._tails) and upload_id not in self._discards:
+                sizes[upload_id] = size or 0
+        if sizes:
+            with suppress(NotLeader):
+                command = pb.Command(expire_uploads=pb.ExpireUploadsCommand(upload_ids=sizes))
+                index = self._log.propose(command.SerializeToString())
+                self._discards |= {upload_id: (index, size) for upload_id, size in sizes.items()}
+                self.discarded_bytes += sum(sizes.values())
+
     def on_applied(self, entries: Sequence[tuple[Entry, ApplyResult]]) -> None:
         """Respond to the chunks among the applied entries, and refill the window.
 
@@ -161,6 +179,10 @@ class UploadScheduler:
         `on_leadership_lost`.
         """
         in_flight = bool(self.proposed)
+        if self._discards and entries:
+            last = entries[-1][0].index
+            self._discards = {upload_id: each for upload_id, each in self._discards.items() if each[0] > last}
+            self.discarded_bytes = sum(size for _, size in self._discards.values())
         for entry, outcome in entries:
             if entry.index == self.expiry_index:
                 self.expiry_index = 0
@@ -198,6 +220,7 @@ class UploadScheduler:
         self.expiry_index = 0
         self._usage_by_owner.clear()
         self._tails.clear()
+        self._discards, self.discarded_bytes = {}, 0
         for chunk in proposed.values():
             chunk.reply(leadership_lost())
         for chunks in waiting.values():

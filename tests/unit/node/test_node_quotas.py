@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
+import raftstorage.client
 import ZODB
 from persistent.list import PersistentList
 from raftstorage.client import CommitOutcomeUnknown, QuotaExceeded
@@ -18,7 +19,7 @@ from raftstorage.proto import storage_pb2 as pb
 from transaction.interfaces import TransientError
 from ZODB.blob import Blob, is_blob_record
 from ZODB.FileStorage import FileStorage
-from ZODB.POSException import UndoError
+from ZODB.POSException import ConflictError, UndoError
 
 from tests.support.wire import WireSession, chunk, commit
 from tests.unit.node.databases import Hosting, read, start_nodes, write
@@ -215,3 +216,51 @@ def test_a_refusal_does_not_resolve_an_unknown_outcome(hosting, session):
     hosting.nodes.start(1)
     with closing(WireSession(hosting.channel(), "shop")) as later:
         assert later.call(commit=delayed).committed.tid == storage.commit_outcome(unknown.value)
+
+
+class Veto:
+    """A data manager that votes after the storage, and refuses."""
+
+    def sortKey(self):
+        return "~~~~"
+
+    def tpc_vote(self, transaction):
+        raise ZeroDivisionError
+
+    abort = tpc_begin = commit = tpc_finish = tpc_abort = lambda self, transaction: None
+
+
+@pytest.mark.parametrize("cause", ["conflict", "veto", "quota"])
+@pytest.mark.parametrize("api", ["ZODB.DB", "open"])
+def test_an_aborted_transaction_frees_its_uploads_at_once(hosting, tmp_path, api, cause):
+    shop = hosting.database("shop", blob_dir=str(tmp_path / "other"))
+    storage = hosting.storage("shop", blob_dir=str(tmp_path / "own"), consistency="linearizable")
+    db = hosting.enter_context(closing(ZODB.DB(storage) if api == "ZODB.DB" else raftstorage.client.open(storage)))
+    errors = {"conflict": ConflictError, "veto": ZeroDivisionError, "quota": QuotaExceeded}
+    with pytest.raises(errors[cause]), db.transaction() as connection:
+        connection.root()["picture"] = Blob(bytes(600_000))
+        if cause == "conflict":
+            write(shop, number=1)
+        elif cause == "veto":
+            connection.transaction_manager.get().join(Veto())
+        else:
+            connection.root()["second"] = Blob(bytes(600_000))
+    with db.transaction() as connection:
+        connection.root()["picture"] = Blob(b"x" * 600_000)
+    assert 600_000 < status(hosting).bytes < 602_000
+
+
+def test_repeated_discards_free_an_upload_once_and_never_a_committed_blob(session):
+    stored, unused = chunk(b"x" * 700_000), chunk(bytes(200_000))
+    for upload in (stored, unused):
+        assert session.call(blob_chunk=upload).blob_stored.size == len(upload.data)
+    blob = pb.Blob(upload_id=stored.upload_id, size=700_000, crc32c=stored.crc32c)
+    record = pb.NewRecord(oid=bytes(8), base_serial=bytes(8), data=b"record", blob=blob)
+    tid = session.call(commit=commit(records=[record])).committed.tid
+    for _ in range(3):
+        request = pb.DiscardUploads(upload_ids=[unused.upload_id, unused.upload_id, stored.upload_id])
+        assert session.call(discard_uploads=request).HasField("aborted")
+    results = [session.call(blob_chunk=chunk(bytes(200_000))) for _ in range(2)]
+    assert [each.failure.over_quota for each in results] == [False, True]
+    load = pb.LoadBlob(oid=bytes(8), serial=tid, at_least=tid, max_bytes=1 << 20)
+    assert session.call(load_blob=load).blob_data.data == stored.data

@@ -152,6 +152,7 @@ def test_no_request_shows_or_changes_another_database(
         "part": theirs | {"number": 1},
         "allocate_oids": {"count": 1},
         "blob_chunk": {"upload_id": bytes(16)},
+        "discard_uploads": {"upload_ids": [bytes(16)]},
         "vote": theirs | {"transaction": body},
         "commit": theirs | {"transaction": body},
         "pack": {"pack_id": bytes(16), "tid": tid, "collect": True},

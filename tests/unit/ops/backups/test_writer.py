@@ -219,6 +219,17 @@ def test_concurrent_first_runs_are_one_subscriber(databases: list[Database], tmp
     check(f"{tmp_path}/backup", db)
 
 
+def test_a_truncated_blob_file_is_downloaded_again(databases: list[Database], tmp_path: Path) -> None:
+    commit(databases[0])
+    run(f"{tmp_path}/backup", databases[0])
+    storage = BackupStorage(f"{tmp_path}/backup", blob_dir=str(tmp_path / "downloads"))
+    (record,) = (each for each in list(storage.iterator())[-1] if each.blob)
+    path = Path(storage.loadBlob(record.oid, record.tid))
+    path.chmod(0o600)
+    path.write_bytes(b"0")
+    assert Path(storage.loadBlob(record.oid, record.tid)).read_bytes() == b"0" * 100
+
+
 def test_unclosed_reader_leaves_no_files(
     databases: list[Database], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
