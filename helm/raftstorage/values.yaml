@@ -46,10 +46,10 @@ clusterDomain: cluster.local     # DNS domain of the Kubernetes cluster
 clusterId: ""
 
 # Named databases, such as [shop, blog]. A hook creates the missing ones after each install and upgrade, and never
-# drops one. With this value set, backups and `follow` cover all databases, and `helm test` and drills use the first.
+# drops one. With this value set, `follow` covers all databases, and `helm test` and drills use a database of their own.
 databases: []
 
-# Quotas of named databases, such as {shop: 10G}. A hook sets them after each install and upgrade. To remove a quota,
+# Quotas of named databases, such as {shop: 10Gi}. A hook sets them after each install and upgrade. To remove a quota,
 # set it to none.
 quotas: {}
 
@@ -57,13 +57,19 @@ node:
   tickMs: 50                     # length of one Raft tick, in milliseconds
   electionTicks: 10              # election timeout, in ticks
   leaseMs: 30000                 # milliseconds for which a commit vote keeps its objects locked
-  maxRecordBytes: 134217728        # maximum object size
+  maxRecordBytes: 134217728        # maximum object size, in bytes or with a unit, such as 128Mi
   maxTransactionBytes: 4294967296  # maximum transaction size
   cacheMib: 64                   # read cache size; if you raise it, also raise resources.limits.memory
   readWeight: 100                # relative share of reads; with 0, voters serve reads only if no read replica can
   packWaitSeconds: 604800        # how long packs wait for a backup that makes no progress; 0 disables waiting
   logFormat: json                # json or text
   logLevel: info                 # debug, info, warning or error
+
+extraArgs: []                    # more options of the nodes, such as [--max-blob-bytes=1Gi]
+extraEnv: []                     # more variables of the nodes, as in a container's `env`
+extraVolumes: []                 # more volumes of the nodes' pods
+extraVolumeMounts: []            # where the nodes mount `extraVolumes`
+commonLabels: {}                 # extra labels of all resources and pods, except volume claims
 
 # Encryption and certificate-based authorization. Without a secret or an issuer, all traffic is plaintext, and
 # anyone who can reach the port can read, write and pack the database.
@@ -77,7 +83,8 @@ tls:
     name: ""                     # name of the issuer
     kind: Issuer                 # or ClusterIssuer
     group: cert-manager.io       # API group of the issuer
-  operatorSecretName: ""         # secret with an operator certificate for Jobs; defaults to secretName
+  extraHosts: []                 # more names or IP addresses that the issuer puts into the nodes' certificate
+  operatorSecretName: ""         # secret with an operator certificate for Jobs; empty uses the nodes' key
   readerSecretName: ""           # secret for backups (the role reader is enough); defaults to operatorSecretName
   tokensSecretName: ""           # secret whose key "tokens" holds the output of `raftstorage certs token`
   # A ConfigMap, such as one from trust-manager, whose key ca.crt holds all trusted CAs. It replaces the CAs in the
@@ -95,8 +102,7 @@ ports:
   health: 8441                   # used only with TLS, because Kubernetes probes do not support TLS
 
 service:
-  # Type of the read and write services. NodePort and LoadBalancer only work for external applications that do not
-  # write: a commit must reach the leader by its pod name, which resolves only inside the Kubernetes cluster.
+  # Type of the read and write services. With NodePort or LoadBalancer, applications outside Kubernetes can connect.
   type: ClusterIP
   annotations: {}                # annotations of the read and write services
 
@@ -183,11 +189,12 @@ follow:
     annotations: {}              # annotations of the follower's service account, for workload identity
   env: {}                        # extra environment variables of the follower, such as AWS_REGION
 
-# Backups with point-in-time restore.
+# Backups of all databases, with point-in-time restore.
 backup:
   # s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or /backup with `volume`. Empty disables
   # backups.
   to: ""
+  expected: true                 # false if the cluster is meant to have no backup, so that no alert reports that
   schedule: "17 * * * *"         # cron schedule in UTC; hourly by default
   activeDeadlineSeconds: 21600   # time limit of a scheduled run; the next run resumes its work
   # back up continuously, a few seconds behind the database, instead of on a schedule
@@ -216,6 +223,24 @@ backup:
     size: ""                     # size of the temporary volume; empty uses `persistence.size`
     storageClassName: ""         # storage class of the temporary volume; empty uses `persistence.storageClassName`
     emptyDir: false              # use an emptyDir of that size on the machine's disk instead of a volume
+
+# Starts a new release from a backup of all databases. Clients are refused until a Job has restored it. The cluster
+# records that, so these values can stay: the restore is never repeated.
+restore:
+  from: ""                       # the `backup.to` of the old release; this release needs another `backup.to`
+  at: ""                         # point in time in UTC, such as "2026-12-21 10:41"; empty restores the latest state
+  encryptionSecretName: ""       # secret with the backup's key; see `backup.encryptionSecretName`
+  secretName: ""                 # secret with credentials for the backup; see `backup.secretName`
+  filesSecretName: ""            # secret whose keys are mounted as files in /store; see `backup.filesSecretName`
+  serviceAccount:
+    annotations: {}              # annotations of the Job's service account, for workload identity
+  env: {}                        # extra environment variables of the Job, such as AWS_REGION
+  volume: {}                     # the volume to mount at /backup, if `from` is a directory
+  resources: {}                  # empty limits memory to 1Gi
+
+# Scheduled verification, which reads all data on every node and compares the nodes.
+verify:
+  schedule: "0 4 * * 6"          # cron schedule in UTC, Saturdays at 04:00 by default; empty disables it
 
 # Scheduled packs, which permanently remove old history from all databases.
 pack:

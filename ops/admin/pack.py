@@ -16,6 +16,7 @@ from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import split_location
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import TerminalProgress
+from raftstorage.ops.terminal import echo
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -82,6 +83,8 @@ def list_collectable(addresses: str, chosen: Collection[str], timeout: float) ->
     database, the operator must therefore have `chosen` a database by name, or all of them with "*".
     """
     databases = Catalog(split_location(addresses)[0], timeout=timeout).list().databases
+    for name in sorted(set(chosen) - {"*", DEFAULT_DATABASE, *(each.name for each in databases)}):
+        echo(f"warning: cannot collect garbage in {name!r}: there is no database of that name", err=True)
     allows_all = "*" in chosen or [each.number for each in databases] == [0]
     return {
         each.name

@@ -16,6 +16,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
+import grpc
 import raftstorage
 
 from tests.e2e.charts import ROOT
@@ -29,6 +30,8 @@ IMAGE = {
 WORKDIR = "/data"
 SYSTEM = ("bin", "dev", "etc", "lib", "lib32", "lib64", "opt", "proc", "sbin", "sys", "usr")
 PYTHON = {ROOT, Path(sys.prefix), Path(sys.base_prefix), Path(sys.base_prefix).resolve()}
+if not (_PACKAGES := Path(grpc.__file__).parents[1]).is_relative_to(sys.prefix):  # added by a .pth file
+    PYTHON.add(_PACKAGES)
 
 
 class Machine:

@@ -1,6 +1,6 @@
 """The program of `helm test`. Its arguments are the addresses for writing and for reading.
 
-An empty database must stay empty, because a backup can be restored only into an empty database. A secondary site
+An empty cluster must stay empty, because a backup can be restored only into empty databases. A secondary site
 is read-only. In both cases the test commits nothing.
 """
 
@@ -47,6 +47,10 @@ def main(write: str, read: str) -> str:
     ) as reader:
         reader.sync()  # requires a leader with a quorum
         is_empty = reader.lastTransaction() == z64
+    if "/" in read:
+        from raftstorage.client.cluster.catalog import Catalog  # images without named databases do not have it
+
+        is_empty = all(each.last_tid == z64 for each in Catalog(read).list().databases)
     try:
         if not is_empty:
             return check_commit(write, read)

@@ -39,6 +39,21 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ include "raftstorage.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- with omit (include "raftstorage.userLabels" (list .Values.commonLabels) | fromYaml) "helm.sh/chart" "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "app.kubernetes.io/component" }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* Merges a list of label maps, of which the first wins, and omits the labels that the chart sets itself. */}}
+{{- define "raftstorage.userLabels" -}}
+{{- $labels := dict -}}
+{{- range . }}{{ $labels = merge $labels (. | default dict) }}{{ end -}}
+{{- omit $labels "app.kubernetes.io/name" "app.kubernetes.io/instance" "raftstorage/cluster" | toYaml -}}
+{{- end -}}
+
+{{/* A size in bytes as the nodes and commands of all releases accept it: 10Gi becomes 10G, which means the same. */}}
+{{- define "raftstorage.size" -}}
+{{- if kindIs "string" . }}{{ trimSuffix "i" . }}{{ else }}{{ int64 . }}{{ end -}}
 {{- end -}}
 
 {{/* The image reference. No tag is added if image.digest or image.repository pins a digest. */}}
@@ -52,6 +67,11 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- printf "%s:%s" .repository (.tag | default $.Chart.AppVersion) -}}
 {{- end -}}
 {{- end -}}
+{{- end -}}
+
+{{/* Renders "true" if the image's commands accept --all. Images before 0.3.0 have no named databases. */}}
+{{- define "raftstorage.acceptsAll" -}}
+{{- if or .Values.databases (not (regexMatch "^0\\.[12]\\.[0-9]+" (.Values.image.tag | default ""))) }}true{{ end -}}
 {{- end -}}
 
 {{/* The stable host:port of the voter with ordinal `.ordinal`. */}}
@@ -194,6 +214,8 @@ capabilities: {drop: [ALL]}
 {{- fail "tls.secretName and tls.issuer.name cannot both be set: use either an existing secret or an issuer" -}}
 {{- else if and $issuer.name (or $tls.operatorSecretName $tls.readerSecretName) -}}
 {{- fail "tls.issuer.name cannot be combined with tls.operatorSecretName or tls.readerSecretName: the issuer also creates the operator and reader certificates" -}}
+{{- else if and $tls.extraHosts (not $issuer.name) -}}
+{{- fail "tls.extraHosts needs tls.issuer.name, because the chart does not issue the certificate in tls.secretName: add the names with `raftstorage certs issue --host`" -}}
 {{- else if $issuer.name -}}
 peer: {{ $name }}-peer-tls
 operator: {{ $name }}-operator-tls
@@ -275,7 +297,7 @@ labels:
   {{- with .labels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
-  {{- with omit (.root.Values.jobLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "raftstorage/cluster" }}
+  {{- with omit (include "raftstorage.userLabels" (list .root.Values.jobLabels .root.Values.commonLabels) | fromYaml) "app.kubernetes.io/component" }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- with merge dict (.annotations | default dict) (.root.Values.jobAnnotations | default dict) }}
@@ -285,8 +307,19 @@ annotations:
 {{- end -}}
 
 {{/* The spec of a pod that runs `command` with `args` and exits. Optional parameters: `account` is the service account
-     whose token is mounted, `memory` is the memory limit, and `tlsRole` selects the certificate (default: operator). */}}
+     whose token is mounted, `memory` is the memory limit, and `tlsRole` selects the certificate (default: operator).
+     With `afterRestore`, the pod first waits until the release's restore is complete. */}}
 {{- define "raftstorage.task" -}}
+{{- if and .afterRestore (include "raftstorage.restoreEnabled" .root) -}}
+{{- $pod := include "raftstorage.taskSpec" . | fromYaml -}}
+{{- $wait := dict "name" "wait-for-restore" "command" (list "python" "-c" (.root.Files.Get "files/wait_for_restore.py")) "args" (list (include "raftstorage.addresses" .root)) -}}
+{{- set $pod "initContainers" (list (merge $wait (first $pod.containers))) | toYaml -}}
+{{- else -}}
+{{- include "raftstorage.taskSpec" . -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "raftstorage.taskSpec" -}}
 {{- with .root -}}
 {{- $tls := include "raftstorage.tls" . | fromYaml -}}
 restartPolicy: Never
@@ -380,8 +413,22 @@ spec:
       {{- toYaml .pod | nindent 6 }}
 {{- end -}}
 
-{{/* "/NAME" for the first of `databases`, or empty. The chart's own clients use that database, so that the default
-     database stays empty. */}}
-{{- define "raftstorage.databasePath" -}}
-{{- with .Values.databases }}/{{ first . }}{{ end -}}
+{{/* The write service and all voters. A DNS cache may still have outdated answers for the names of new pods. */}}
+{{- define "raftstorage.hookAddresses" -}}
+{{- printf "%s,%s" (include "raftstorage.service" (dict "root" . "of" "-write")) (include "raftstorage.addresses" .) -}}
+{{- end -}}
+
+{{/* A YAML list: the words of `command`, which tests the cluster. If `databases` is set, a program runs first, which
+     replaces "/DATABASE" in the arguments with a database that belongs to no application. */}}
+{{- define "raftstorage.testCommand" -}}
+{{- $wrapper := list -}}
+{{- with .root.Values.databases -}}
+{{- $wrapper = list "python" "-c" ($.root.Files.Get "files/own_database.py") (include "raftstorage.addresses" $.root) (first .) -}}
+{{- end -}}
+{{- concat $wrapper .command | toYaml -}}
+{{- end -}}
+
+{{/* The `resources` of `backup` or `restore`, or their defaults. */}}
+{{- define "raftstorage.storeResources" -}}
+{{- .resources | default (dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi")) | toYaml -}}
 {{- end -}}

@@ -58,7 +58,7 @@ spec:
         {{- with pick ($own.nodeSelector | default .Values.nodeSelector | default dict) "topology.kubernetes.io/zone" }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-        {{- with omit (.Values.podLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" "raftstorage/cluster" "topology.kubernetes.io/zone" }}
+        {{- with omit (include "raftstorage.userLabels" (list .Values.podLabels .Values.commonLabels) | fromYaml) "topology.kubernetes.io/zone" }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
@@ -107,8 +107,8 @@ spec:
             - --tick-ms={{ int64 .Values.node.tickMs }}
             - --election-ticks={{ int64 .Values.node.electionTicks }}
             - --lease-ms={{ int64 .Values.node.leaseMs }}
-            - --max-record-bytes={{ int64 .Values.node.maxRecordBytes }}
-            - --max-transaction-bytes={{ int64 .Values.node.maxTransactionBytes }}
+            - --max-record-bytes={{ include "raftstorage.size" .Values.node.maxRecordBytes }}
+            - --max-transaction-bytes={{ include "raftstorage.size" .Values.node.maxTransactionBytes }}
             - --cache-mib={{ int64 .Values.node.cacheMib }}
             - --log-format={{ .Values.node.logFormat }}
             - --log-level={{ .Values.node.logLevel }}
@@ -133,6 +133,15 @@ spec:
             {{- end }}
             {{- with $store.url }}
             - {{ printf "--blob-store=%s" . | quote }}
+            {{- end }}
+            {{- if include "raftstorage.restoreEnabled" . }}
+            - --await-restore
+            {{- end }}
+            {{- if not (dig "expected" true (.Values.backup | default dict)) }}
+            - --without-backup
+            {{- end }}
+            {{- with .Values.extraArgs }}
+            {{- toYaml . | nindent 12 }}
             {{- end }}
           {{- with $store.readerSecretName | default $store.secretName }}
           envFrom:
@@ -174,6 +183,9 @@ spec:
                 configMapKeyRef:
                   name: {{ include "raftstorage.fullname" . | quote }}
                   key: readReplicas
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - name: grpc
               containerPort: {{ int .Values.ports.grpc }}
@@ -229,6 +241,9 @@ spec:
               mountPath: /store
               readOnly: true
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
@@ -245,6 +260,9 @@ spec:
         - name: tokens
           secret:
             secretName: {{ $tls.tokens | quote }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
       affinity:
         {{- with $own.affinity | default .Values.affinity }}

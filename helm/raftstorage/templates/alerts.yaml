@@ -14,6 +14,11 @@ metadata:
 spec:
   {{- /* The file is not rendered as a template: the expressions in braces are for Prometheus. */}}
   {{- $rules := .Files.Get "files/alerts.yaml" }}
+  {{- if include "raftstorage.backupEnabled" . }}
+  {{- /* A new database has no backup until the next run. */}}
+  {{- $seconds := ternary 600 (add 3600 (include "raftstorage.backupInterval" .)) (.Values.backup.follow | default false) }}
+  {{- $rules = regexReplaceAll "(raftstorage_database_lacks_backup.*\n +for:) \\S+" $rules (printf "${1} %ds" (int64 $seconds)) }}
+  {{- end }}
   {{- with $alerts.runbookUrl }}
   {{- $rules = regexReplaceAll "( +)runbook: docs/operations/alerts.md(#.+)" $rules (printf "$0\n${1}runbook_url: %s$2" (replace "$" "$$" .)) }}
   {{- end }}

@@ -1,8 +1,9 @@
 {{- if include "raftstorage.backupEnabled" . }}
 {{- $backup := .Values.backup }}
 {{- $common := list $backup.to (printf "--from=%s" (include "raftstorage.addresses" .)) }}
-{{- if .Values.databases }}{{ $common = append $common "--all" }}{{ end }}
 {{- $args := $common }}
+{{- if .Values.databases }}{{ $common = append $common "--all" }}{{ end }}
+{{- if include "raftstorage.acceptsAll" . }}{{ $args = append $args "--all" }}{{ end }}
 {{- with $backup.keep }}{{ $args = append $args (printf "--keep=%s" .) }}{{ end }}
 {{- if dig "requireExisting" true $backup }}{{ $args = append $args "--require-existing" }}{{ end }}
 {{ include "raftstorage.storeAccount" (dict "root" . "name" "backup" "values" $backup) }}
@@ -34,6 +35,24 @@
 {{- end -}}
 true
 {{- end }}
+{{- end }}
+
+{{- /* An upper bound for the seconds between two runs of `backup.schedule`, from the largest unit that it restricts. */}}
+{{- define "raftstorage.backupInterval" }}
+{{- $schedule := .Values.backup.schedule | default "17 * * * *" }}
+{{- $macros := dict "@hourly" "0 * * * *" "@daily" "0 0 * * *" "@midnight" "0 0 * * *" "@weekly" "0 0 * * 0" "@monthly" "0 0 1 * *" }}
+{{- $fields := ternary (get $macros $schedule | default "0 0 1 1 *") $schedule (hasPrefix "@" $schedule) | splitList " " | compact }}
+{{- $seconds := 60 }}
+{{- /* Each entry has a field's index, its unit in seconds, and its period in units. Not every month has a 31st. */}}
+{{- range list (list 0 60 60) (list 1 3600 24) (list 4 86400 7) (list 2 86400 62) (list 3 2678400 12) }}
+{{- $field := index $fields (first .) }}
+{{- if regexMatch "^\\*/[0-9]+$" $field }}
+{{- $seconds = mul (index . 1) (min (last .) (trimPrefix "*/" $field | atoi)) | max $seconds }}
+{{- else if not (has $field (list "*" "?")) }}
+{{- $seconds = mul (index . 1) (last .) }}
+{{- end }}
+{{- end }}
+{{- $seconds }}
 {{- end }}
 
 {{- /* A CronJob `name` that runs `raftstorage backup` with `args` on `schedule`. `testRestore` marks a test restore. */}}
@@ -73,29 +92,28 @@ spec:
 {{- /* Like `raftstorage.task`, with access to the backup location. `restart` is the restart policy (default: Never). */}}
 {{- define "raftstorage.backupPod" }}
 {{- $backup := .root.Values.backup }}
-{{- $resources := dict "requests" (dict "cpu" "100m" "memory" "256Mi") "limits" (dict "memory" "1Gi") }}
-{{- $task := dict "root" .root "name" .name "command" (list "raftstorage" "backup") "args" .args "tlsRole" "reader" }}
+{{- $task := dict "root" .root "name" .name "command" (list "raftstorage" "backup") "args" .args "tlsRole" "reader" "afterRestore" true }}
 {{- $pod := include "raftstorage.task" $task | fromYaml }}
 {{- $container := first $pod.containers }}
 {{- $_ := set $pod "serviceAccountName" (printf "%s-backup" (include "raftstorage.fullname" .root)) }}
 {{- $_ := set $pod "restartPolicy" (.restart | default "Never") }}
 {{- /* Allow time to finish writes that are in progress. */}}
 {{- $_ := set $pod "terminationGracePeriodSeconds" 30 }}
-{{- $_ := set $container "resources" ($backup.resources | default $resources) }}
-{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $backup) }}
+{{- $_ := set $container "resources" (include "raftstorage.storeResources" $backup | fromYaml) }}
+{{- if not (or $backup.follow .testRestore) }}
+{{- /* This is a variable and not an option, because older images would reject the option. */}}
+{{- $interval := dict "name" "RAFTSTORAGE_EXPECT_EVERY" "value" (printf "%ss" (include "raftstorage.backupInterval" .root)) }}
+{{- $_ := set $container "env" (append $container.env $interval) }}
+{{- end }}
+{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $backup "writes" (not .testRestore)) }}
 {{- if .testRestore }}
 {{- $tmp := include "raftstorage.testRestoreVolume" .root | fromYaml }}
 {{- $_ := set $pod "volumes" (prepend (rest $pod.volumes) (merge (dict "name" "tmp") $tmp)) }}
 {{- end }}
-{{- with $backup.volume }}
-{{- $_ := set $pod "volumes" (append $pod.volumes (merge (dict "name" "backup") .)) }}
-{{- $mount := dict "name" "backup" "mountPath" "/backup" "readOnly" ($.testRestore | default false) }}
-{{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
-{{- end }}
 {{- toYaml $pod }}
 {{- end }}
 
-{{- /* The ServiceAccount that the pods `name` use for an object store. `values` is `backup`, `follow` or `blobStore`. */}}
+{{- /* The ServiceAccount that the pods `name` use for an object store. `values` is `backup`, `restore`, `follow` or `blobStore`. */}}
 {{- define "raftstorage.storeAccount" -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -111,12 +129,17 @@ metadata:
 automountServiceAccountToken: false
 {{- end }}
 
-{{- /* Gives `pod` the variables and files that `values` define for an object store. */}}
+{{- /* Gives `pod` the variables and files that `values` define for a store. Only with `writes` is its volume writable. */}}
 {{- define "raftstorage.storeAccess" }}
 {{- $container := first .pod.containers }}
 {{- with .values.filesSecretName }}
 {{- $_ := set $.pod "volumes" (append $.pod.volumes (dict "name" "store" "secret" (dict "secretName" .))) }}
 {{- $mount := dict "name" "store" "mountPath" "/store" "readOnly" true }}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
+{{- end }}
+{{- with .values.volume }}
+{{- $_ := set $.pod "volumes" (append $.pod.volumes (merge (dict "name" "backup") .)) }}
+{{- $mount := dict "name" "backup" "mountPath" "/backup" "readOnly" (not $.writes) }}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
 {{- end }}
 {{- with .values.encryptionSecretName }}

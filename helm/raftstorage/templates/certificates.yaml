@@ -32,7 +32,15 @@ spec:
     - {{ printf "%s.%s.svc" . $namespace | quote }}
     - {{ printf "%s.%s.svc.%s" . $namespace $.Values.clusterDomain | quote }}
     {{- end }}
-  ipAddresses: [127.0.0.1]
+    {{- $ips := list "127.0.0.1" }}
+    {{- range $.Values.tls.extraHosts }}
+    {{- if regexMatch "^[0-9.]+$|:" . }}
+    {{- $ips = append $ips . }}
+    {{- else }}
+    - {{ . | quote }}
+    {{- end }}
+    {{- end }}
+  ipAddresses: {{ toJson (uniq $ips) }}
   {{- end }}
   usages: [digital signature, client auth{{ if eq $owner "peer" }}, server auth{{ end }}]
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}

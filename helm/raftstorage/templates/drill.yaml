@@ -96,7 +96,8 @@ spec:
         spec:
           {{- /* As an aliased subchart, target the full name, because the parent release may contain several clusters. */}}
           {{- $of := ternary .Release.Name $name (eq .Chart.Name "raftstorage") }}
-          {{- $target := printf "--target=kubernetes:%s/%s%s" .Release.Namespace $of (include "raftstorage.databasePath" .) }}
+          {{- $target := printf "--target=kubernetes:%s/%s%s" .Release.Namespace $of (ternary "" "/DATABASE" (empty .Values.databases)) }}
+          {{- $command := include "raftstorage.testCommand" (dict "root" . "command" (list "raftstorage" "drill")) | fromYamlArray }}
           {{- $args := list $kind $target "--yes" (printf "--max-gap=%s" ($drill.maxGap | default "5s")) }}
-          {{- include "raftstorage.task" (dict "root" . "name" "drill" "command" (list "raftstorage" "drill") "args" $args "account" (printf "%s-drill" $name) "memory" "1Gi") | nindent 10 }}
+          {{- include "raftstorage.task" (dict "root" . "name" "drill" "command" $command "afterRestore" true "args" $args "account" (printf "%s-drill" $name) "memory" "1Gi") | nindent 10 }}
 {{- end }}

@@ -9,7 +9,7 @@
 {{- end }}
 {{- end }}
 {{- $args := list $store.url (printf "--from=%s" (include "raftstorage.addresses" .)) "--follow" }}
-{{- range $option, $value := dict "after" $store.after "min-size" $store.minSize "grace" $store.grace }}
+{{- range $option, $value := dict "after" $store.after "min-size" (include "raftstorage.size" (dig "minSize" "" $store)) "grace" $store.grace }}
 {{- with $value }}{{ $args = append $args (printf "--%s=%s" $option .) }}{{ end }}
 {{- end }}
 {{- $task := dict "root" . "name" "offloader" "command" (list "raftstorage" "blobs" "offload") "args" $args "memory" "1Gi" }}

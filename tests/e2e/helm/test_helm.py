@@ -223,7 +223,7 @@ def test_an_image_can_be_pinned_by_its_digest(helm: str, sets: list[str], image:
     digest = "sha256:" + "ab" * 32
     manifests = parse(template(helm, [f"image.{each}".replace("DIGEST", digest) for each in sets]))
     pods = pods_of(manifests).values()
-    assert len(pods) == 3
+    assert len(pods) == 4
     assert {pod["spec"]["containers"][0]["image"] for pod in pods} == {image.replace("DIGEST", digest)}
 
 

@@ -48,7 +48,7 @@ def test_restore_job_gets_a_temporary_volume_of_node_size(helm: str) -> None:
         else:
             scratch_volumes.append(("", scratch["emptyDir"]["sizeLimit"]))
     assert scratch_volumes == [("fast", "50Gi"), ("slow", "9Gi"), ("", "50Gi")]
-    never = parse(template(helm, [*sets, "backup.trial.schedule="]))
+    never = parse(template(helm, [*sets, "backup.trial.schedule=", "verify.schedule="]))
     assert [name for kind, name in never if kind == "CronJob"] == [f"{NAME}-backup"]
 
 

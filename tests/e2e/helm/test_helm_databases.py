@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from collections.abc import Callable
+
 import pytest
 import typer.main
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.cli import app
 from raftstorage.ops.drills.kubernetes import parse_target
+from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.charts import mounted, parse, pods_of, stateful_set, template
+from tests.e2e.charts import CHART, mounted, parse, pods_of, stateful_set, template
 from tests.e2e.helm.value_matrix import MATRIX
 from tests.e2e.pods import NAME, command, task_pod
 
+OWN_DATABASE = CHART / "files" / "own_database.py"
 FOLLOWING = ["databases={shop}", "follow.site=there:7441"]
 
 
@@ -24,8 +31,26 @@ def test_hook_creates_the_databases_and_other_pods_use_them(helm: str) -> None:
     assert hook == "post-install,post-upgrade"
     assert task_command("databases")[:6] == ["raftstorage", "database", "create", "shop", "blog", "--if-missing"]
     assert "--all" in task_command("backup") and "--all" in task_command("backup-try")
-    assert all(addresses.endswith(":7441/shop") for addresses in task_command("test")[-2:])
-    assert parse_target(task_command("drill")[3].removeprefix("--target=")) == ("db", "demo", "shop")
+    assert all(addresses.endswith(":7441/DATABASE") for addresses in task_command("test")[-2:])
+    assert parse_target(task_command("drill")[8].removeprefix("--target=")) == ("db", "demo", "DATABASE")
+    assert all(task_command(task)[2] == OWN_DATABASE.read_text() for task in ("test", "drill"))
+
+
+def test_checks_get_their_own_database_but_never_the_first_named_one(
+    start_cluster: Callable[..., LocalCluster],
+) -> None:
+    addresses = start_cluster(1).addresses
+    catalog = Catalog(addresses)
+
+    def choose() -> str:
+        words = [sys.executable, str(OWN_DATABASE), addresses, "main", "echo", "host/DATABASE"]
+        return subprocess.run(words, capture_output=True, text=True, check=True).stdout.strip()
+
+    catalog.rename("1", "main")
+    assert choose() == "host/main" and catalog.list().allows_fallback
+    catalog.create(["shop"])
+    assert choose() == "host/raftstorage-checks"
+    assert [each.name for each in catalog.list().databases] == ["main", "raftstorage-checks", "shop"]
 
 
 def test_packs_are_scheduled_only_on_request(helm: str) -> None:
@@ -40,7 +65,11 @@ def test_secondary_site_gets_its_databases_from_the_follower(helm: str) -> None:
     assert "--all" in command(task_pod(manifests, "follower")["spec"])
 
 
-@pytest.mark.parametrize("values", [MATRIX["tiered"], FOLLOWING], ids=["primary", "secondary"])
+@pytest.mark.parametrize(
+    "values",
+    [MATRIX["tiered"], FOLLOWING, ["restore.from=s3://old/a", "restore.at=2026-01-02 10:41"]],
+    ids=["primary", "secondary", "restored"],
+)
 def test_commands_accept_the_charts_options(helm: str, values: list[str]) -> None:
     commands = [command(pod["spec"]) for pod in pods_of(parse(template(helm, values))).values()]
     commands = [args[1:] for args in commands if args[0] == "raftstorage"]
@@ -82,7 +111,7 @@ def test_blob_store_must_not_overlap_a_backup(helm: str, other: str) -> None:
 
 
 def test_hook_sets_the_quotas_after_the_databases_exist(helm: str) -> None:
-    manifests = parse(template(helm, ["databases={shop,blog}", "quotas.shop=10G", "quotas.blog=none"]))
+    manifests = parse(template(helm, ["databases={shop,blog}", "quotas.shop=10Gi", "quotas.blog=none"]))
     assert command(task_pod(manifests, "quotas")["spec"])[1:5] == ["database", "quota", "blog=none", "shop=10G"]
     jobs = [manifests["Job", f"{NAME}-{name}"] for name in ("databases", "quotas")]
     assert [job["metadata"]["annotations"]["helm.sh/hook-weight"] for job in jobs] == ["0", "1"]

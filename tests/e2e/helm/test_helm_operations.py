@@ -120,7 +120,9 @@ def test_drill_may_delete_only_the_releases_nodes(helm: str) -> None:
 def test_a_drills_schedule_is_in_utc_wherever_the_control_plane_runs(helm: str) -> None:
     """The `timeZone` field exists before 1.27, but was not stable."""
     zones = [
-        one(parse(template(helm, ["drill.enabled=true"], version=version)), "CronJob")["spec"].get("timeZone")
+        parse(template(helm, ["drill.enabled=true"], version=version))["CronJob", f"{NAME}-drill"]["spec"].get(
+            "timeZone"
+        )
         for version in ("1.27", "1.26")
     ]
     assert zones == ["Etc/UTC", None]
@@ -133,7 +135,7 @@ def test_job_pods_can_be_excluded_from_a_service_mesh(helm: str) -> None:
     more = ["--set-string", ",".join(given), "--set-string", r"jobAnnotations.linkerd\.io/inject=disabled"]
     pods = pods_of(parse(template(helm, [*MATRIX["drilled"], "shrinkFrom=5"], more=more)))
     tasks = {name.removeprefix(f"{NAME}-"): pod for (kind, name), pod in pods.items() if kind != "StatefulSet"}
-    assert set(tasks) == {"drill", "shrink", "rollback", "test"}
+    assert set(tasks) == {"drill", "shrink", "rollback", "test", "verify"}
     for name, pod in tasks.items():
         assert pod["metadata"]["labels"] == {
             "sidecar.istio.io/inject": "false",

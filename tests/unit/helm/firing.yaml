@@ -505,3 +505,30 @@ tests:
             exp_annotations:
               summary: The nodes of objects have different upkeep options.
               runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
+
+  - name: one database never had a backup, and the continuous backup of another has stopped
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_database_lacks_backup{job="objects", instance="a", database="shop"}', values: '1x130'}
+      - {series: 'raftstorage_database_lacks_backup{job="objects", instance="a", database="blog"}', values: '0x130'}
+      - {series: 'raftstorage_database_lacks_backup{job="objects", instance="b", database="blog"}', values: '1x130'}
+      - {series: 'raftstorage_copy_overdue{job="objects", database="blog", copy="s3"}', values: '0x10 1x120'}
+      - {series: 'raftstorage_copy_overdue{job="objects", database="blog", copy="weekly"}', values: '0x130'}
+      - {series: 'raftstorage_copy_age_seconds{job="objects", database="blog", copy="weekly"}', values: '400000x130'}
+    alert_rule_test:
+      - {alertname: RaftStorageNoBackup, eval_time: 110m, exp_alerts: []}
+      - {alertname: RaftStorageCopyOld, eval_time: 125m, exp_alerts: []}
+      - alertname: RaftStorageNoBackup
+        eval_time: 125m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, database: shop}
+            exp_annotations:
+              summary: The database objects/shop has data, but no backup of it has succeeded.
+              runbook: docs/operations/alerts.md#raftstoragenobackup
+      - alertname: RaftStorageCopyOverdue
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, database: blog, copy: s3}
+            exp_annotations:
+              summary: The backup s3 of objects/blog has stopped or keeps failing.
+              runbook: docs/operations/alerts.md#raftstoragecopyoverdue

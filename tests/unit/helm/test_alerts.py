@@ -27,7 +27,7 @@ def test_alerts_fire_for_faults_only() -> None:
 
 
 def test_nodes_export_the_metrics_that_subscriber_alerts_use() -> None:
-    copy = Subscription(name="nightly", tried=1, trial=Trial(seconds=1))
+    copy = Subscription(name="nightly", interval=60, tried=1, trial=Trial(seconds=1))
     collector = DatabaseCollector()
     collector.samples = lambda: [DatabaseSample("1", True, PackState(), subscriptions=[copy])]
     exported = {metric.name for metric in collector.collect() if metric.samples}

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 import transaction
-from raftstorage.client import AccessDenied, NoSuchDatabase
+from raftstorage.client import AccessDenied, NoSuchDatabase, QuotaExceeded
 from raftstorage.client.cluster import Call, admin
 from raftstorage.client.cluster.addresses import FallbackName
 from raftstorage.client.cluster.catalog import Catalog
@@ -268,3 +268,27 @@ def test_a_joint_commit_uses_the_role_of_each_session(secured: Secured, hosting:
     manager.commit()
     tid = databases[0].lastTransaction()
     assert [db.storage.last_transactions() for db in databases] == [{"shop": tid}, {RIVAL: tid}]
+
+
+def test_a_tenant_never_sees_the_location_of_the_operators_backup(secured: Secured, hosting: Hosting) -> None:
+    operator = hosting.storage("shop", tls=secured.issue("operator")).cluster
+    tenant = secured.issue("writer/shop")
+    shop = hosting.database("shop", tls=tenant)
+    admin.subscribe(operator, "s3://secret/all", Z64)
+    admin.report_test_restore(operator, "s3://secret/all", 1.0, "s3://secret/all is corrupt")
+    admin.subscribe(shop.storage.cluster, "s3://own", Z64)
+    hosting.catalog.set_quota("shop", 1)
+    with pytest.raises(QuotaExceeded) as refusal:
+        write(shop, data=os.urandom(2 << 20))
+    request = storage_pb2.Pack(pack_id=os.urandom(16), tid=shop.lastTransaction())
+    seen = [
+        refusal.value,
+        shop.storage.cluster.call_leader(Call("pack", request))[0],
+        shop.storage.cluster.call_leader(Call("pack_progress", storage_pb2.PackProgress()))[0],
+        admin.list_subscriptions(shop.storage.cluster),
+        Catalog(hosting.addresses, client_access(tenant)).list(),
+        hosting.admin(client_access(tenant)).Status(pb.StatusRequest(databases=True)),
+    ]
+    for text in map(str, seen):
+        assert "secret" not in text and "s3://own" in text and "backup of the operator" in text, text
+    assert "s3://secret/all" in str(hosting.catalog.list())

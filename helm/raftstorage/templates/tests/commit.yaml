@@ -16,5 +16,6 @@ metadata:
   {{- include "raftstorage.taskMetadata" (dict "root" . "name" "test" "annotations" $hook) | nindent 2 }}
 spec:
   {{- $command := list "python" "-c" (.Files.Get "files/helm_test.py") }}
-  {{- $path := include "raftstorage.databasePath" . }}
+  {{- $command = include "raftstorage.testCommand" (dict "root" . "command" $command) | fromYamlArray }}
+  {{- $path := ternary "" "/DATABASE" (empty .Values.databases) }}
   {{- include "raftstorage.task" (dict "root" . "name" "test" "command" $command "args" (list (print $write $path) (print $read $path))) | nindent 2 }}

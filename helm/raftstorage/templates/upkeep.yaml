@@ -1,0 +1,42 @@
+{{- /* The `pack` and `verify` values are missing after `helm upgrade --reuse-values` from an older chart. */}}
+{{- $addresses := printf "--addresses=%s" (include "raftstorage.addresses" .) }}
+{{- $pack := .Values.pack | default dict }}
+{{- if $pack.days }}
+{{- $args := list "--scheduled" (printf "--days=%d" (int $pack.days)) $addresses }}
+{{- range $pack.collect }}{{ $args = append $args (printf "--collect-in=%s" .) }}{{ end }}
+---
+# Removes old history from all databases.
+{{ include "raftstorage.upkeepJob" (dict "root" . "name" "pack" "schedule" ($pack.schedule | default "0 3 * * *") "args" $args) }}
+{{- end }}
+{{- with dig "schedule" "0 4 * * 6" (.Values.verify | default dict) }}
+{{- $args := ternary (list $addresses "--all") (list $addresses) (not (empty (include "raftstorage.acceptsAll" $))) }}
+---
+# Reads all data on every node, and compares the nodes.
+{{ include "raftstorage.upkeepJob" (dict "root" $ "name" "verify" "schedule" . "args" $args) }}
+{{- end }}
+
+{{- /* A CronJob that runs the command `name` with `args` on `schedule`. */}}
+{{- define "raftstorage.upkeepJob" }}
+{{- with .root -}}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ include "raftstorage.fullname" . }}-{{ $.name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "raftstorage.labels" . | nindent 4 }}
+spec:
+  schedule: {{ $.schedule | quote }}
+  {{- include "raftstorage.cronJobSettings" . | nindent 2 }}
+  jobTemplate:
+    spec:
+      # A pod that cannot start never fails, and its Job would block all later runs.
+      activeDeadlineSeconds: 82800
+      backoffLimit: 3
+      template:
+        metadata:
+          {{- include "raftstorage.taskMetadata" (dict "root" . "name" $.name) | nindent 10 }}
+        spec:
+          {{- include "raftstorage.task" (dict "root" . "name" $.name "command" (list "raftstorage" $.name) "args" $.args "afterRestore" true) | nindent 10 }}
+{{- end }}
+{{- end }}
