@@ -47,6 +47,7 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.node.replica.retention import max_retained_bytes, retention_seconds
+from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
 from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint, snapshot_activator
 from raftstorage.node.rpc.server import PortInUse, ServerCall
 from raftstorage.node.rpc.tls import SECURITY, Security
@@ -301,6 +302,7 @@ class Node:
         self._bind()
         close.callback(self.metrics.close)
         self._supervisor = self._create_supervisor()
+        SlowLeaderWatcher(driver, lambda node: bool(self._peer_has_space(node)), self._supervisor.is_job_heavy)
         self._members.restored = restored
         self._members.founder_instances = (
             directory.metadata.founder_instances if directory.metadata is not None else {}

@@ -45,6 +45,9 @@ from .types import (
     SnapshotBase,
 )
 
+#: How often the election timeout doubles while elections keep failing.
+MAX_TIMEOUT_DOUBLINGS = 2
+
 
 class RaftCore:
     """The Raft state machine of one node. Not thread-safe.
@@ -114,6 +117,7 @@ class RaftCore:
         self.fetch: FetchSnapshot | None = None
         self._applying_index = applied
         self._random = random
+        self._leaderless_terms = 0  # terms that this node has entered since it last knew a leader
         self._announced = RoleChange(self.role, self.term, 0)
         self._announced_membership = self.membership
         self._randomize_election_timeout()
@@ -452,8 +456,14 @@ class RaftCore:
         return self.leader != 0 and self.elapsed < self.config.election_ticks
 
     def _randomize_election_timeout(self) -> None:
-        """Choose a new random election timeout (Raft paper 5.2)."""
-        self._election_timeout = self._random.randrange(self.config.election_ticks, 2 * self.config.election_ticks)
+        """Choose a new random election timeout (Raft paper 5.2).
+
+        An election needs two syncs in a row. After a failed election the timeout doubles, or no election could
+        ever finish on slow disks. A pre-vote needs no sync.
+        """
+        ticks = self._random.randrange(self.config.election_ticks, 2 * self.config.election_ticks)
+        failed = 0 if self.role is Role.PRE_CANDIDATE else max(0, self._leaderless_terms - 1)
+        self._election_timeout = ticks << min(failed, MAX_TIMEOUT_DOUBLINGS)
 
     def become(self, role: Role, term: int, leader: int = 0) -> None:
         """Enter `role`, and discard all state that belonged to the previous role or leader."""
@@ -463,6 +473,9 @@ class RaftCore:
         if term != self.term:
             self.term = term
             self.vote = 0
+            self._leaderless_terms += 1
+        if leader:
+            self._leaderless_terms = 0
         self.role = role
         self.leader = leader
         self.elapsed = 0

@@ -22,7 +22,7 @@ def tick(core: RaftCore) -> None:
     """Advance the leader's timers by one tick."""
     election_ticks = core.config.election_ticks
     for peer in core.peers.values():
-        peer.tick(core.log.last_index)
+        peer.tick(core.log.last_index, election_ticks)
     if core.elapsed >= election_ticks:
         core.elapsed = 0
         # New members, and all peers of a new leader, count as active in their first check.

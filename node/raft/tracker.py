@@ -24,6 +24,7 @@ class PeerProgress:
         match: The highest index known to be durable on the peer.
         silent_ticks: Ticks since the peer's last response, or since tracking began.
         stalled_ticks: Consecutive ticks in which the peer was missing entries and acknowledged none.
+        slow_ticks_left: Ticks for which the peer still counts as slow, after it stalled for an election timeout.
         has_responded: Whether the peer has responded to this leader.
         inflight: The last index and size in bytes of each unacknowledged, non-empty APPEND. The entries are
             not kept: a retransmission reads them from the log again.
@@ -34,16 +35,19 @@ class PeerProgress:
     state: ProgressState = ProgressState.PROBE
     silent_ticks: int = 0
     stalled_ticks: int = 0
+    slow_ticks_left: int = 0
     has_responded: bool = False
     probe_sent: bool = False
     sent_commit: int = 0
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
     inflight_bytes: int = 0
 
-    def tick(self, last_index: int) -> None:
+    def tick(self, last_index: int, election_ticks: int) -> None:
         """Advance the timers by one tick. `last_index` is the end of the leader's log."""
         self.silent_ticks += 1
         self.stalled_ticks = self.stalled_ticks + 1 if self.match < last_index else 0
+        is_slow = self.stalled_ticks >= election_ticks
+        self.slow_ticks_left = 2 * election_ticks if is_slow else max(0, self.slow_ticks_left - 1)
 
     def record_response(self) -> None:
         """Record that the peer responded in the current term."""

@@ -9,6 +9,10 @@ from .types import MessageType
 if TYPE_CHECKING:
     from .core import RaftCore
 
+#: After this many election timeouts, a leader with a stalled disk steps aside even if no voter seems faster. A
+#: voter that this leader cannot reach may be.
+MAX_STALL_TIMEOUTS = 10
+
 
 def start(core: RaftCore, to_node: int) -> None:
     """Start a transfer to `to_node`, or to the best successor if `to_node` is 0.
@@ -24,15 +28,16 @@ def start(core: RaftCore, to_node: int) -> None:
         send_timeout_now_if_caught_up(core)
 
 
-def _successor_rank(core: RaftCore, node: int) -> tuple[bool, bool, int, int, int]:
+def _successor_rank(core: RaftCore, node: int) -> tuple[bool, bool, bool, int, int, int]:
     """Return a sort key that is highest for the best successor.
 
     Peers that responded to the last few heartbeats rank first, then peers that responded within the election
-    timeout. Ties go to the peer with the highest match index.
+    timeout. Ties go to a peer that is not slow, and then to the peer with the highest match index.
     """
     peer = core.peers[node]
     lately, timeout = 3 * core.config.heartbeat_ticks, core.config.election_ticks
-    return peer.is_live(lately), peer.is_live(timeout), peer.match, -peer.silent_ticks, -node
+    is_fast = not peer.slow_ticks_left
+    return peer.is_live(lately), peer.is_live(timeout), is_fast, peer.match, -peer.silent_ticks, -node
 
 
 def send_timeout_now_if_caught_up(core: RaftCore) -> None:
@@ -46,7 +51,8 @@ def tick(core: RaftCore) -> None:
     """Abort a transfer after one election timeout, or start a transfer if the leader's disk is stalled.
 
     If the transfer times out and this node is no longer eligible to lead, it steps down. The other nodes then
-    elect a leader when their election timers expire.
+    elect a leader when their election timers expire. While all voters are slow, the leader stays, because an
+    election would take long and gain nothing.
     """
     if core.transferring_to:
         core.transfer_elapsed += 1
@@ -55,4 +61,7 @@ def tick(core: RaftCore) -> None:
             if not core.can_campaign:
                 core.become_follower(core.term, 0)
     elif core.is_disk_stalled:
-        start(core, 0)
+        voters = core.membership.voters
+        has_fast_voter = any(node in voters and not peer.slow_ticks_left for node, peer in core.peers.items())
+        if has_fast_voter or core.outbox.stalled_ticks >= MAX_STALL_TIMEOUTS * core.config.election_ticks:
+            start(core, 0)

@@ -360,6 +360,11 @@ class Driver(DriverView):
         async with asyncio.timeout(timeout):
             await self._role_waiters.wait()
 
+    def start_transfer(self, to_node: int) -> None:
+        """Start a leadership transfer without waiting for its outcome. See `transfer_leader`."""
+        self._core.transfer_leader(to_node)
+        self._schedule_pump()
+
     async def transfer_leader(self, to_node: int = 0, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Transfer leadership to `to_node`, or to the most up-to-date voter if `to_node` is 0.
 
@@ -383,8 +388,7 @@ class Driver(DriverView):
             raise LookupError("cannot transfer leadership: there is no other voter")
         if timeout is None:
             timeout = 2 * self.config.election_ticks * self._tick_seconds
-        self._core.transfer_leader(to_node)
-        self._schedule_pump()
+        self.start_transfer(to_node)
         async with asyncio.timeout(timeout):
             while self.leader in (0, self.node_id):
                 if self.role is not Role.LEADER and not self.membership.has_vote(self.node_id):
@@ -406,6 +410,8 @@ class Driver(DriverView):
         self._reads.tick()
         try:
             self._core.tick()
+            for listener in self.on_tick:
+                listener(now)
         except Exception as error:
             self._fatal(error)
         self._pump()

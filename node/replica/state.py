@@ -141,6 +141,8 @@ class DriverView(Listeners):
         self.on_fetch: list[Callable[[FetchSnapshot], None]] = []
         #: Called after a catalog entry is applied, and after a snapshot is installed but before `on_installed`.
         self.on_catalog: list[Callable[[], None]] = []
+        #: Called after each Raft tick, with the event loop's time.
+        self.on_tick: list[Callable[[float], None]] = []
         #: The open `DatabaseDriver` of each database, by number. They are notified after the listeners above.
         self.views: dict[int, Listeners] = {}
         self._after_apply: list[Callable[[], None]] = []
@@ -215,6 +217,15 @@ class DriverView(Listeners):
             return self._core.outbox.stalled_ticks * self._tick_seconds
         follower = self._core.peers.get(node)
         return 0.0 if follower is None else follower.stalled_ticks * self._tick_seconds
+
+    @property
+    def is_disk_behind(self) -> bool:
+        """Whether other nodes have committed entries that are not on this node's disk yet."""
+        return self._core.commit_index > self._core.log.stable
+
+    @property
+    def tick_seconds(self) -> float:
+        return self._tick_seconds
 
     @property
     def uncommitted_seconds(self) -> float:

@@ -82,6 +82,13 @@ class Supervisor:
             unpacked=list_unpacked(self._driver.databases, time.time()),
         )
 
+    def is_job_heavy(self) -> bool:
+        """Return whether this node runs a periodic job, or the first pass of a continuous job."""
+        if self._term is None or not self.runner.processes:
+            return False
+        running = (job for job in self._term.schedule.state.jobs if job.name in self.runner.processes)
+        return any(not (JOBS[job.name].is_continuous and job.has_passed) for job in running)
+
     def problem(self) -> str:
         """Return this node's problem with its replicator, or ""."""
         error = self._follow_error

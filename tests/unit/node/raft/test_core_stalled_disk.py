@@ -93,3 +93,32 @@ def test_a_leader_with_no_other_voter_waits_for_its_disk() -> None:
     assert role(cluster) is Role.LEADER
     assert deliver_message(cluster, MessageType.HEARTBEAT_REPLY, 2, cluster[1].term) == []
     assert len(cluster.nodes[1].applied) == 2
+
+
+def run_with_slow_disks(cluster: Cluster, ticks: int, sync_ticks: int) -> None:
+    """Tick every node. Each disk takes `sync_ticks` for the writes that were pending when it began."""
+    due: dict[int, tuple[int, int]] = {}
+    for now in range(ticks):
+        for number, node in cluster.nodes.items():
+            cluster.tick(number)
+            if number in due and due[number][0] <= now:
+                cluster.write(number, due.pop(number)[1])
+            if node.writes:
+                due.setdefault(number, (now + sync_ticks, len(node.writes)))
+        cluster.settle(frozen=set(cluster.nodes))
+
+
+def test_a_leader_stays_while_all_disks_are_slow() -> None:
+    cluster = led_by_one()
+    term = cluster[1].term
+    for _ in range(3):
+        cluster.propose(1, b"b")  # raises during a transfer
+        run_with_slow_disks(cluster, 5 * STALL_TICKS, 2 * STALL_TICKS)
+    assert (role(cluster), cluster[1].term, len(cluster.nodes[1].applied)) == (Role.LEADER, term, 5)
+
+
+def test_an_election_finishes_although_two_syncs_exceed_the_election_timeout() -> None:
+    cluster = led_by_one()
+    cluster.isolate(1)
+    run_with_slow_disks(cluster, 30 * ELECTION, ELECTION + 2)
+    assert Role.LEADER in (role(cluster, 2), role(cluster, 3))
