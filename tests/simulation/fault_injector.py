@@ -72,7 +72,10 @@ class FaultInjector:
                     set_tick = partial(setattr, node.driver, "_tick_seconds")
                     set_tick(node.tick_seconds * fault.number)
                     self._world.after(fault.seconds, partial(set_tick, node.tick_seconds))
-            case "fill the disk of" | "slow the disk of":
+            case "hang the disk of":
+                for node in nodes:
+                    node.disk_hangs_until = self._world.now + fault.seconds
+            case "fill the disk of" | "slow the disk of" | "throttle the disk of":
                 for node in nodes:
                     self._degrade_disk(node, fault)
             case "fail a write of":
@@ -171,6 +174,8 @@ class FaultInjector:
     def _degrade_disk(self, node: SimNode, fault: Fault) -> None:
         if fault.kind == "fill the disk of":
             node.files.full = True
+        elif fault.kind == "throttle the disk of":  # every write is slow
+            node.disk_seconds = (0.9 * fault.number, 1.1 * fault.number)
         else:
             node.disk_seconds = (fault.number / 10, fault.number)
         self._world.after(fault.seconds, node.recover_disk)

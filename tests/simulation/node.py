@@ -34,6 +34,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.db_compaction import reclaim_forever
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import LogCompactor
+from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
@@ -130,6 +131,7 @@ class SimNode:
         self._is_copy = False  # set from a restore until the next start
         self.clock_offset = 0.0
         self.disk_seconds = DISK_SECONDS
+        self.disk_hangs_until = 0.0  # no write or sync completes before this time
         self.bounds = AdmissionLimits()
         self.crash: Crash | None = None  # armed for this incarnation
         self.keep_all_until = 0.0  # no log compaction until this time
@@ -171,6 +173,10 @@ class SimNode:
     @property
     def up(self) -> bool:
         return self.loop is not None
+
+    @property
+    def identity(self) -> NodeIdentity:
+        return self._identity
 
     def start(self) -> None:
         """Start a new incarnation. If the directory is corrupt, set `permanent_failure` instead."""
@@ -255,6 +261,9 @@ class SimNode:
             self._in_thread,
             voter_sets=self.driver.quorum_voter_sets,
             node_id=self.id,
+        )
+        SlowLeaderWatcher(
+            self.driver, lambda node: self._is_connected(node) and self._peers[node].has_room, lambda: False
         )
         self.service = self._new_service(disk)
         self.driver.on_applied.append(self._on_applied)
@@ -422,7 +431,7 @@ class SimNode:
         return bool(log.base[0] >= entry.index or log.term(entry.index) == entry.term)
 
     def disk_delay(self) -> float:
-        return self._fault_rng.uniform(*self.disk_seconds)
+        return max(0.0, self.disk_hangs_until - self.world.now) + self._fault_rng.uniform(*self.disk_seconds)
 
     def send(self, message: Message) -> None:
         self.crash_point("before send")
@@ -474,6 +483,10 @@ class SimNode:
     def _is_connected(self, node: int) -> bool:
         """Return whether a message from the peer has arrived recently."""
         return node in self._peers and self.world.now - self._peers[node].last_seen < PEER_TIMEOUT_SECONDS
+
+    def is_peer_reachable(self, node: int) -> bool:
+        """Return what the node reports about a peer in its status and its metrics."""
+        return self._is_connected(node) and not self.driver.is_peer_unresponsive(node)
 
     async def serve(self, requests: AsyncIterator[Any], context: Any) -> None:
         await self.storage_servicer.Session(self._incoming(requests), context)

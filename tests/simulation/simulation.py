@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from tests.simulation.availability import OUTAGE_SCENARIO, OUTAGES, RULE_SECONDS, OutageCheck, await_health
 from tests.simulation.checks import ConsistencyError
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import LARGE_POINTS
@@ -72,11 +73,15 @@ class Plan:
     hosting: HostingPlan | None = None  # the named databases
     has_witnesses: bool = False  # whether the read barriers on direct streams use witnesses
     polls_barriers: bool = False  # whether such clients also run barriers between and during their transactions
+    outage: str = ""  # a key of OUTAGES, which replaces the faults and the workload
 
     @classmethod
     def draw(cls, seed: int | str, only: Sequence[str] = ()) -> Plan:
         """Return the plan for `seed`. `only` restricts the kinds of faults and scenarios."""
         rng = World(str(seed)).random("databases")
+        if OUTAGE_SCENARIO in only:  # consecutive seeds cover all outages
+            outage = list(OUTAGES)[seed % len(OUTAGES)] if isinstance(seed, int) else rng.choice(list(OUTAGES))
+            return cls(str(seed), rng.choice((3, 3, 5)), 2, 0.0, 0.1, NetworkConditions(), (), outage=outage)
         if FLOOD_SCENARIO in only:
             # The run is short and slow, so that no database reaches FLOOD_RETENTION by its own entries.
             hosting = HostingPlan(("shop",), has_busy_neighbour=True)
@@ -218,6 +223,8 @@ class Simulation:
         self.limits = ResourceLimits(self.world)
         if plan.hosting is not None and plan.hosting.has_contenders:
             self.limits.is_enabled = False  # with room for only one vote, every joint commit outlasts its turn
+        if plan.outage:
+            self.limits.is_enabled = self.limits.checks_full_disks = False  # the rule allows deliberate refusals
         new_tenant = partial(
             Tenant, plan, self.world, self.network, list(members.values()), self._is_current_leader
         )
@@ -302,7 +309,9 @@ class Simulation:
         if (hosting := self.hosting) is not None:
             self._run_in_loop(hosting.loop, hosting.prepare(), "the named databases do not start")
             hosting.loop.call_soon(hosting.loop.create_task, hosting.run())
-        for workload, client in zip(self.workloads, self.clients, strict=True):
+        if plan.outage:
+            OutageCheck(world, self.nodes, self.workloads, self.injector).run(OUTAGES[plan.outage])
+        for workload, client in zip(() if plan.outage else self.workloads, self.clients, strict=False):
             client.loop.call_soon(client.loop.create_task, workload.run())
             if plan.polls_barriers and isinstance(client, WitnessClient):
                 client.loop.call_soon(client.loop.create_task, client.poll(plan.seconds))
@@ -327,9 +336,12 @@ class Simulation:
         if not self._have_clients_finished():
             raise Violation("a client's call never ends")
         for workload in self.workloads:
+            began = world.now
             self._run_to_completion(
                 workload, workload.probe(), "nothing can be committed or read after all faults"
             )
+            if world.now - began > RULE_SECONDS:
+                raise Violation(f"a commit takes more than {RULE_SECONDS:.0f} s after all faults")
         if (copy := self.subscriber) is not None:
             copy.stopping = True
             world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: copy.finished)
@@ -350,6 +362,7 @@ class Simulation:
             self._run_to_completion(
                 self.workloads[0], copy.catch_up(), "the subscriber does not catch up at the end"
             )
+        await_health(world, self._healthy_members(), ("healthy", "degraded"), RULE_SECONDS)
         self._check_stable_leadership()
         self.checker.check_logs()
         self.checker.check_equal()

@@ -77,6 +77,11 @@ class Workload:
         self.client.begin()
         await self._commit(self._choices.write(self._rng.sample(self._objects.registers, 1)))
 
+    async def create(self) -> None:
+        """Commit one new object, which cannot conflict. Raises as `SimClient.commit` does."""
+        self.client.begin()
+        await self._create()
+
     async def read(self) -> None:
         """Run one linearizable read. Raises as `SimClient.read` does."""
         self.client.begin()
@@ -96,8 +101,11 @@ class Workload:
             case WriteOperation() as writing:
                 await self._commit(writing)
             case CreateOperation():
-                oid = await self._new_oid()
-                await self._commit(WriteOperation(lambda _: {oid: self._objects.token()}, (oid,)))
+                await self._create()
+
+    async def _create(self) -> None:
+        oid = await self._new_oid()
+        await self._commit(WriteOperation(lambda _: {oid: self._objects.token()}, (oid,)))
 
     async def _commit(self, writing: WriteOperation) -> None:
         one_phase = self._rng.random() < 0.3

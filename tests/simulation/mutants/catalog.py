@@ -32,6 +32,7 @@ from raftstorage.proto.tids import timestamp_tid
 
 from tests.simulation.disk import SimFiles
 from tests.simulation.mutants import (
+    availability,
     blobs,
     clients,
     databases,
@@ -316,6 +317,7 @@ MUTANTS: list[Mutant] = [
     *joint.JOINT_MUTANTS,
     *witnesses.WITNESS_MUTANTS,
     *reservations.RESERVATION_MUTANTS,
+    *availability.AVAILABILITY_MUTANTS,
 ]
 
 #: Mutants that the simulator does not catch reliably.
