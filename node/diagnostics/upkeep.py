@@ -51,10 +51,10 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     databases = summarize_databases(statuses)
     writable = [each for each in databases if each.status.followed.untold or not each.status.followed.site]
     in_use = [each.status.name for each in writable if any(each.status.last_tid)]
-    if source.upkeep.state.jobs and not jobs and in_use:
+    if in_use and (idle := [job.name for job in source.upkeep.state.jobs if job.name not in jobs]):
         return [
-            "the upkeep jobs are idle because the default database is read-only, so they do not cover "
-            f"{_format_names(in_use)}. Promote the default database, or run the jobs separately"
+            f"upkeep jobs are idle ({', '.join(idle)}) because the default database is read-only, so they do not "
+            f"cover {_format_names(in_use)}. Promote the default database, or run the jobs separately"
         ]
     unsaved = [each.status for each in writable if each.backup_age is None]
     names = [each.name for each in unsaved if any(each.last_tid)]

@@ -55,6 +55,13 @@ MAX_BARRIERS_PER_SESSION = 512
 BARRIER_BYTES = 4096
 
 
+def _reads_only_blobs(request: object) -> bool:
+    """Return whether a read needs no consistent state. A site must offload blobs even before it has one."""
+    return isinstance(request, pb.LoadBlob) or (
+        isinstance(request, pb.ReadTransactions) and request.only_local_blobs
+    )
+
+
 @dataclass(slots=True, eq=False)
 class _ParkedRead:
     at_least: bytes
@@ -146,7 +153,9 @@ class ReadScheduler:
         Returns a future if the read takes several loop iterations, otherwise None. The future resolves once the
         response has been passed to `reply`.
         """
-        at_least = max(getattr(request, "at_least", b""), self._engine.sites.readable_from)
+        at_least = getattr(request, "at_least", b"")
+        if at_least < self._engine.sites.readable_from and not _reads_only_blobs(request):
+            at_least = self._engine.sites.readable_from
         if at_least <= self._engine.last_tid:
             return self._serve(find, request, reply)
         if self._parked.reaches(MAX_PARKED):

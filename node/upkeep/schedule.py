@@ -37,6 +37,7 @@ class JobKind(NamedTuple):
         location_option: The option that names the job's store. A new store starts a new record.
         deletes_by: The options that decide what the job deletes. All members must agree on them.
         follows_backup: If a backup is configured, the job waits for its first pass.
+        runs_at_any_site: The job concerns this cluster's own storage, so a secondary or fenced site runs it too.
         grace_seconds: How late a success may be before the job is overdue.
     """
 
@@ -46,6 +47,7 @@ class JobKind(NamedTuple):
     location_option: str = ""
     deletes_by: tuple[str, ...] = ()
     follows_backup: bool = False
+    runs_at_any_site: bool = False
     grace_seconds: float = 12 * HOUR_SECONDS
 
 
@@ -57,12 +59,13 @@ JOBS = {
         is_continuous=True,
         location_option="blob-store",
         deletes_by=("offload-after", "blob-store"),
+        runs_at_any_site=True,
     ),
     PACK: JobKind("pack-days", deletes_by=("pack-days", "pack-collect"), follows_backup=True),
     PRUNE: JobKind(
         "backup-keep", location_option="backup", deletes_by=("backup-keep", "backup"), follows_backup=True
     ),
-    VERIFY: JobKind("verify-every", has_interval=True),
+    VERIFY: JobKind("verify-every", has_interval=True, runs_at_any_site=True),
     BACKUP_TRY: JobKind("backup-try-every", has_interval=True, location_option="backup", follows_backup=True),
 }
 
@@ -121,7 +124,7 @@ class Schedule:
         self._update_jobs(seen)
         wanted: set[str] = set()
         for name, job in self._jobs.items():
-            if seen.is_read_only:
+            if seen.is_read_only and not JOBS[name].runs_at_any_site:
                 job.state, job.next_run, job.deadline, job.failures = IDLE_STATE, 0, 0, 0
                 continue
             if job.state == IDLE_STATE:

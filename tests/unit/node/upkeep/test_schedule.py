@@ -192,12 +192,12 @@ def test_jobs_become_overdue_under_a_leader_without_options_and_end_with_the_las
     assert cluster.schedule.state == UpkeepState()
 
 
-def test_jobs_idle_on_a_read_only_site_and_start_after_a_promotion():
+def test_a_read_only_site_offloads_and_verifies_and_starts_the_rest_after_a_promotion():
     cluster = MockCluster()
-    assert not cluster.run_day(is_read_only=True) and not cluster.overdue()
+    assert cluster.run_day(is_read_only=True) == {"offload", "verify"} and not cluster.overdue()
     cluster.step()
     assert cluster.running == {"backup", "offload"} and not cluster.overdue()
-    assert cluster.run_day() == JOBS.keys()
+    assert cluster.run_day() == JOBS.keys() - {"verify"}
 
 
 def test_a_separate_job_replaces_the_nodes_job_and_counts_for_its_health():

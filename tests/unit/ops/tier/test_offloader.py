@@ -7,14 +7,18 @@ import pytest
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import BlobDamaged, RequestRefused
+from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.tier import offloader
 from raftstorage.ops.tier.errors import Fenced, NodeCannotRead
 from raftstorage.ops.tier.offloader import Offloader, Settings
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Unavailable
+from raftstorage.proto.tids import next_tid
 
 from tests.support.in_process import SECONDS
+from tests.unit.node.databases import start_nodes
 
 
 @pytest.fixture
@@ -95,3 +99,16 @@ def test_a_database_that_takes_over_a_name_during_a_pass_is_not_copied_in_its_pl
     assert [path.name for path in site.store.glob("blobs/*")] == ["default"]
     assert site.offload()["blobs"] == 2
     assert [site.read("file", name) for name in ("old", "shop")] == list(blobs.values())
+
+
+def test_a_secondary_site_offloads_before_it_has_a_consistent_state(site, tmp_path, blobs):
+    """A site that replicates from a pruned backup must offload the base, which may exceed its disks."""
+    with (
+        start_nodes(tmp_path / "secondary", 1, blob_store=str(store := tmp_path / "second-store")) as nodes,
+        open_cluster(site.addresses, "follow", SECONDS) as primary,
+        open_cluster(nodes.addresses, "follow", SECONDS, read_only=False) as secondary,
+    ):
+        replicator = Replicator(primary, secondary, site.addresses)
+        replicator.begin()
+        replicator.send_update(pb.Stand(reached=pb.Reached(whole_from=next_tid(replicator.catch_up()))))
+        assert Offloader(secondary, None, DirectoryStore(store), Settings(0)).run_once().blobs == len(blobs)
