@@ -33,6 +33,7 @@ from raftstorage.ops.options import (
 )
 from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.proto.databases import is_default_name, split_database
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.storage_pb2 import Stand, Standing
@@ -484,7 +485,12 @@ def follow(
         site, partial(_connect_briefly, site_tls, wait_timeout), wait_timeout, client_access(site_tls)
     )
     target = SiteCatalog(to, connect, wait_timeout)
-    follower = ClusterFollower(source, target, connect, Catalog(to, timeout=wait_timeout), follow_database)
+
+    def follow_one(site: str, location: str, is_wanted: Callable[[], bool]) -> None:
+        is_default = is_default_name(split_database(location)[1])
+        follow_database(site, location, is_wanted, describe_problem=lambda: follower.problem if is_default else "")
+
+    follower = ClusterFollower(source, target, connect, Catalog(to, timeout=wait_timeout), follow_one)
     follower.run(is_wanted, waits=bool(beside))
 
 
@@ -505,7 +511,14 @@ def _connect_briefly(tls: Path | None, wait_timeout: float, addresses: str) -> I
 
 
 def _follow_database(
-    site: str, to: str, is_wanted: Callable[[], bool], *, site_tls: Path | None, beside: str, wait_timeout: float
+    site: str,
+    to: str,
+    is_wanted: Callable[[], bool],
+    *,
+    site_tls: Path | None,
+    beside: str,
+    wait_timeout: float,
+    describe_problem: Callable[[], str] = str,
 ) -> None:
     """Replicate one database for as long as `is_wanted` returns True."""
     from raftstorage.client.cluster import Cluster
@@ -524,6 +537,7 @@ def _follow_database(
                     return  # the caller tries again
                 raise
             follower = Replicator(source, cluster, site, beside, reach)
+            follower.describe_site_problem = describe_problem
             if not waits:
                 follower.begin()
                 echo(f"replicating from {site}")

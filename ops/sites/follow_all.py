@@ -59,6 +59,8 @@ class ClusterFollower:
         self._replica_ids: dict[str, str] = {}
         self._followers: dict[str, _Follower] = {}
         self._is_reserved = False
+        #: Why a database of the source has no replica, or "". The default database reports this for `status`.
+        self.problem = ""
 
     def run(self, should_continue: Callable[[], bool], *, waits: bool = False) -> None:
         """Replicate while `should_continue` returns True. Failures are logged and retried.
@@ -117,7 +119,7 @@ class ClusterFollower:
             free = [each for each in targets.values() if each.id not in self._replica_ids.values()]
             pairs = pair_databases(self._source, unpaired, self._target, free)
             self._replica_ids |= {key: replica.id for key, replica in pairs.items()}
-        problems = []
+        problems, unreplicated = [], ""
         for source in sources:
             replica = targets[self._replica_ids[source.id]] if source.id in self._replica_ids else None
             # After a promotion the followers only fence the old primary, whose catalog no longer counts.
@@ -132,6 +134,7 @@ class ClusterFollower:
                         f"cannot {action} {source.name}: {error}. If another database has that name at "
                         f"{self._target.site}, rename or drop it there"
                     )
+                    unreplicated = problems[-1] if replica is None else unreplicated
             if replica is None:
                 continue
             # At a primary site, an empty database is a new database and not a replica that awaits its data.
@@ -139,6 +142,7 @@ class ClusterFollower:
                 self._start_follower(source, replica)
             elif source.id in self._followers:
                 self._followers.pop(source.id).stop.set()
+        self.problem = unreplicated
         return problems + [
             f"the database {each.name} does not exist at {self._source.site}. It stays here until you drop it"
             for each in targets.values()

@@ -93,6 +93,8 @@ class Replicator:
         self._reported_at = -REPORT_INTERVAL_SECONDS
         # The active replicator's last report, and the monotonic time at which that report was first seen.
         self._last_activity = 0, 0.0
+        #: Returns a problem of the whole site, which is reported with the progress of this database.
+        self.describe_site_problem: Callable[[], str] = str
         self._source.on_commit = self._wakeup.set
 
     def begin(self, following: bytes = b"") -> bytes:
@@ -290,7 +292,7 @@ class Replicator:
         self._record_progress(
             complete=int(complete * 1000),
             behind=self._source.count_lag(self._last),
-            trouble=self._source.describe_problem(),
+            trouble=self._source.describe_problem() or self.describe_site_problem(),
         )
         self._source.report_progress(self._name, self._last, is_caught_up=bool(complete))
         self._reported_at = time.monotonic()

@@ -6,6 +6,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
+from raftstorage.client.errors import AccessDenied
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.sites.follow_all import ClusterFollower
 from raftstorage.ops.sites.pairing import SiteDatabase
@@ -43,3 +44,20 @@ def test_a_promoted_database_does_not_stop_the_follower_of_a_secondary_site():
     databases[0] = SiteDatabase("", "1", "site", is_empty=True)
     with pytest.raises(CommandError, match="promoted has data"):
         follower.run(lambda: False)
+
+
+def test_a_database_without_a_replica_is_reported_in_the_site_role(opened):
+    default = SiteDatabase("", "1", "site", is_following=True)
+    mock_source, mock_target = (
+        Mock(list_databases=lambda found=found: found, read_timelines=lambda each: ({each.id}, False))
+        for found in ([default, SiteDatabase("n", "new", "site/new")], [default])
+    )
+    mock_catalog = Mock(create=Mock(side_effect=AccessDenied("no operator")))
+    follower = ClusterFollower(mock_source, mock_target, Mock(), mock_catalog, Mock())
+    follower._start_follower = Mock()
+    follower._update()
+    replicator = Replicator(opened("primary"), secondary := opened("secondary"), "primary:1")
+    replicator.describe_site_problem = lambda: follower.problem
+    replicator.begin()
+    replicator.catch_up(refresh=True)
+    assert get_site_role(secondary).trouble.startswith("cannot replicate new: no operator")
