@@ -1,0 +1,51 @@
+"""The outcome of a promotion, for every failure of the switchover in every state of the cluster."""
+
+from __future__ import annotations
+
+import pytest
+from raftstorage.client.cluster.filling import FillState
+from raftstorage.client.errors import ClientDisconnected
+from raftstorage.ops.sites.decision import Decision, decide_promotion
+from raftstorage.ops.sites.fencing import NotPrimary
+from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
+from raftstorage.ops.sites.replicator import SwitchRefused
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Position
+from raftstorage.proto.tids import Z64
+
+MINE, OTHER, TID = b"m" * 16, b"o" * 16, b"t" * 8
+FAILURES = [ClientDisconnected(), SwitchRefused(), NotPrimary("a:1", pb.Standing()), SourceFilling()]
+DATA, EMPTY, FILLING = FillState(Position(TID)), FillState(Position(Z64)), FillState(Position(TID), TID)
+FOLLOWING = pb.Standing(following=MINE)
+REFUSED = "UNCONFIRMED SWITCH_REFUSED NOT_PRIMARY FILLING"
+FORCED = "FAIL_OVER FAIL_OVER_FROM_OTHER FAIL_OVER_FROM_OTHER FILLING"
+
+#: The role, the state, the options, and the decision for each of FAILURES or for all of them.
+TABLE = [
+    (FOLLOWING, DATA, "", REFUSED),
+    (FOLLOWING, DATA, "force", FORCED),
+    (FOLLOWING, DATA, "force gone", FORCED),
+    (FOLLOWING, FILLING, "", "FILLING SWITCH_REFUSED NOT_PRIMARY FILLING"),
+    (FOLLOWING, FILLING, "force", "FILLING"),
+    (FOLLOWING, FILLING, "force gone", "FILLING"),
+    (FOLLOWING, EMPTY, "", "EMPTY SWITCH_REFUSED NOT_PRIMARY FILLING"),
+    (FOLLOWING, EMPTY, "force", "EMPTY EMPTY EMPTY FILLING"),
+    (FOLLOWING, EMPTY, "force gone", FORCED),
+    (pb.Standing(following=MINE, complete=1), EMPTY, "", REFUSED),
+    (pb.Standing(following=MINE, complete=1), EMPTY, "force", FORCED),
+    (pb.Standing(following=OTHER), DATA, "force", "SUPERSEDED"),
+    (pb.Standing(stopped=True), DATA, "force", "SUPERSEDED"),
+    (pb.Standing(takeover=MINE), DATA, "", "PROMOTED"),
+    (pb.Standing(takeover=OTHER), DATA, "force", "PROMOTED_BY_OTHER"),
+]
+
+
+@pytest.mark.parametrize(("role", "state", "options", "expected"), TABLE)
+def test_the_decision(role, state, options, expected):
+    def decide(failure):
+        return decide_promotion(failure, role, state, MINE, MINE, force="force" in options, gone="gone" in options)
+
+    names = expected.split()
+    assert [decide(each).name for each in FAILURES] == names * (len(FAILURES) // len(names))
+    assert decide(CatchUpFailed()) is Decision.NOT_DRAINED
+    assert decide(SwitchoverSuperseded()) is Decision.SUPERSEDED
