@@ -171,6 +171,7 @@ def build_options(flags: NodeFlags) -> NodeOptions:
         await_restore=flags.await_restore,
         without_backup=flags.without_backup,
         max_reservation_ms=flags.max_reservation_ms,
+        relay=not flags.no_relay,
     )
 
 

@@ -273,7 +273,7 @@ class Node:
             versions=self.versions,
             level=lambda: driver.membership.level,
             directory=directory.path,
-            share=ReadShare(options.zone, options.read_weight),
+            share=ReadShare(options.zone, options.read_weight, options.relay),
             origin=ServerCall.peer,
             pack_wait_seconds=options.pack_wait_seconds,
             scarce=disk.is_low_on_space,
@@ -295,7 +295,7 @@ class Node:
             show_details=self._security.files is None,
         )
         close.push_async_callback(self._watcher.stop)
-        self._server = GrpcServer(driver, peers, self._storage, admin, self._security)
+        self._server = GrpcServer(driver, peers, self._storage, admin, self._security, relay=options.relay)
         close.push_async_callback(self._server.stop, GRACE_SECONDS)
         driver.on_role.append(self._on_role_change)
         driver.on_ready.append(self._on_ready)

@@ -78,6 +78,7 @@ class NodeOptions:
         metrics_tls: Serve the metrics endpoint and web console over TLS too.
         zone: The zone that this node runs in. Clients prefer to read from their own zone.
         read_weight: This node's relative share of reads. With 0 it serves reads only if no other node can.
+        relay: Relay the connections of clients and commands to members that they cannot reach.
         pack_wait_seconds: How long a pack waits for a subscriber (a backup or secondary site) that makes no
             progress. 0 disables waiting.
         await_restore: A cluster without data refuses clients until its initial restore is complete.
@@ -125,6 +126,7 @@ class NodeOptions:
     advertise_ip: str = ""
     blob_store: str = ""
     max_reservation_ms: int = 10_000
+    relay: bool = True
     await_restore: bool = False
     without_backup: bool = False
 

@@ -42,6 +42,7 @@ RPC_ROLES: Mapping[str, Role] = {
     "raftstorage.v1.Peers/Snapshot": "peer",
     "raftstorage.v1.Storage/Session": "reader",  # each request also needs its role in REQUEST_ROLES
     "raftstorage.v1.Storage/Calls": "reader",  # the same applies to direct streams
+    "raftstorage.v1.Storage/Relay": "reader",  # the member checks the roles on the relayed connection
     "raftstorage.v1.Admin/Status": "reader",
     "raftstorage.v1.Admin/Members": "reader",
     "raftstorage.v1.Admin/Identify": "reader",

@@ -182,6 +182,13 @@ class NodeFlags:
             help="This node's relative share of reads. With 0 it serves reads only if no other node can."
         ),
     ] = 100
+    no_relay: Annotated[
+        bool,
+        typer.Option(
+            "--no-relay",
+            help="Do not relay clients and commands to members that they cannot reach directly.",
+        ),
+    ] = False
     pack_wait_seconds: Annotated[
         int,
         typer.Option(

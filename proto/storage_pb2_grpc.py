@@ -27,6 +27,11 @@ class StorageStub:
                 request_serializer=raftstorage_dot_proto_dot_storage__pb2.Request.SerializeToString,
                 response_deserializer=raftstorage_dot_proto_dot_storage__pb2.Event.FromString,
                 _registered_method=True)
+        self.Relay = channel.stream_stream(
+                '/raftstorage.v1.Storage/Relay',
+                request_serializer=raftstorage_dot_proto_dot_storage__pb2.RelayChunk.SerializeToString,
+                response_deserializer=raftstorage_dot_proto_dot_storage__pb2.RelayChunk.FromString,
+                _registered_method=True)
 
 
 class StorageServicer:
@@ -48,6 +53,16 @@ class StorageServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Relay(self, request_iterator, context):
+        """Carries the bytes of a TCP connection to a member that the caller cannot reach. The caller first sends the
+        member's id, and the node sends an empty chunk once it has connected. A caller that uses TLS must also use TLS
+        on the relayed connection. Returns NOT_FOUND if there is no such member, UNAVAILABLE if the node cannot connect
+        to it, and FAILED_PRECONDITION if the node does not relay.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StorageServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -60,6 +75,11 @@ def add_StorageServicer_to_server(servicer, server):
                     servicer.Calls,
                     request_deserializer=raftstorage_dot_proto_dot_storage__pb2.Request.FromString,
                     response_serializer=raftstorage_dot_proto_dot_storage__pb2.Event.SerializeToString,
+            ),
+            'Relay': grpc.stream_stream_rpc_method_handler(
+                    servicer.Relay,
+                    request_deserializer=raftstorage_dot_proto_dot_storage__pb2.RelayChunk.FromString,
+                    response_serializer=raftstorage_dot_proto_dot_storage__pb2.RelayChunk.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -118,6 +138,33 @@ class Storage:
             '/raftstorage.v1.Storage/Calls',
             raftstorage_dot_proto_dot_storage__pb2.Request.SerializeToString,
             raftstorage_dot_proto_dot_storage__pb2.Event.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Relay(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/raftstorage.v1.Storage/Relay',
+            raftstorage_dot_proto_dot_storage__pb2.RelayChunk.SerializeToString,
+            raftstorage_dot_proto_dot_storage__pb2.RelayChunk.FromString,
             options,
             channel_credentials,
             insecure,

@@ -16,9 +16,10 @@ from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
     CommandAccess,
-    command_channel,
     describe_rpc_error,
 )
+from raftstorage.proto.transport.forwarder import member_channel, record_routes
+from raftstorage.proto.transport.relay import Route
 
 from .addresses import parse_location
 
@@ -129,11 +130,11 @@ class Catalog:
         while True:
             for address in self._addresses:  # `_add_leader` extends the list during the loop
                 timeout = min(ATTEMPT_TIMEOUT_SECONDS, max(RETRY_SECONDS, deadline - time.monotonic()))
-                with command_channel(address, _CHANNEL_OPTIONS, self._access) as channel:
+                with member_channel(address, _CHANNEL_OPTIONS, self._access) as channel:
                     stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
                     was_sent = False
                     try:
-                        members = self._add_leader(stub, timeout)
+                        members = self._add_leader(stub, address, timeout)
                         if has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
                             errors[address] = _TOO_OLD_FOR_QUOTAS
                             continue
@@ -163,16 +164,19 @@ class Catalog:
             was_denied = is_denied
             time.sleep(RETRY_SECONDS)
 
-    def _add_leader(self, stub: Any, timeout: float) -> pb.MembersReply:
+    def _add_leader(self, stub: Any, address: str, timeout: float) -> pb.MembersReply:
         """Return a node's member list, and add the leader's address, which may not be among the given addresses.
 
         A failure of this call also shows that the node is unreachable before a change is sent to it.
         """
         reply: pb.MembersReply = stub.Members(pb.MembersRequest(), timeout=timeout)
         for member in reply.members:
-            if member.node_id == reply.leader_id and member.address not in self._addresses:
+            if member.node_id == reply.leader_id and member.address != address:
                 with suppress(ValueError):  # the member has no valid address
-                    self._addresses += parse_location(member.address)[0]
+                    (leader,) = parse_location(member.address)[0]
+                    record_routes(leader, "", [Route(address, member.node_id, leader)])
+                    if leader not in self._addresses:
+                        self._addresses.append(leader)
         return reply
 
 

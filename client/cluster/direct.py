@@ -317,9 +317,14 @@ class DirectStreamPool:
             stream.close()
             if isinstance(error, TimeoutError):
                 self._reuse_at[stream.replica.address] = time.monotonic() + RETRY_DELAY_SECONDS
+                # A firewall that has forgotten this connection has probably forgotten the idle ones too.
+                self._close([each for each in self._idle.copy() if each.replica is stream.replica])
             raise
         finally:
             self._busy.discard(stream)
+        if request and not stream.needs_leader:  # a load
+            replica = stream.replica
+            replica.latency += (time.monotonic() - stream.last_used - replica.latency) / 8
         self._release(stream)
         return event
 

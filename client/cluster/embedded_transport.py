@@ -19,9 +19,10 @@ from raftstorage.client.routing.retry import Flow, Step
 from raftstorage.proto import storage_pb2 as pb
 
 from .loop import Result, Waiter
+from .paths import Dial, Stream
 from .replicas import CHECK_INTERVAL_SECONDS, Replicas
 from .runner import FlowRunner
-from .session import EOF, Connection, ConnectionOwner, Dial, Stream
+from .session import EOF, Connection, ConnectionOwner
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]
@@ -151,7 +152,7 @@ class LocalConnection(Connection):
         self.stream: LocalStream | None = None
 
     @asynccontextmanager
-    async def _open(self, address: str) -> AsyncIterator[Stream]:
+    async def _open(self, address: object) -> AsyncIterator[Stream]:
         found = await self._find()
         if isinstance(found, str):
             async with self._dial_other(found) as stream:

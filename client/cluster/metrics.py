@@ -26,10 +26,11 @@ CLOSE_TIMEOUT_SECONDS = 1.0
 
 
 class ConnectionStats(NamedTuple):
-    """A storage's number of calls in flight, and whether it is disconnected from all nodes."""
+    """A storage's number of calls in flight, and whether it is disconnected from all nodes or from the leader."""
 
     calls: int
     disconnected: bool
+    leader_unreachable: bool = False
 
 
 class BulkHistogram(Histogram):
@@ -121,6 +122,9 @@ class _StatsPublisher(Collector):
         self._gauges = {
             "calls": gauge("calls_under_way", "Calls to the cluster that are in flight."),
             "disconnected": gauge("cut_off", "Open storages that are disconnected from all nodes."),
+            "leader_unreachable": gauge(
+                "leader_unreachable", "Writable storages that reach no leader, directly or through a relay."
+            ),
             "entries": gauge("cache_entries", "Revisions in the cache."),
             "bytes": gauge("cache_bytes", "Memory used by the cached revisions, in bytes."),
             "read_ahead": gauge("cache_read_ahead", "Current initial size of the read-ahead window, in objects."),

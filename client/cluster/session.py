@@ -1,7 +1,7 @@
 """The client's session stream to one replica.
 
 A `Connection` reconnects when its stream is lost, batches requests, and matches responses to requests by id. It
-sends a large transaction as a sequence of parts.
+sends a large transaction as a sequence of parts. If the direct path to the replica fails, it uses a relay.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ import asyncio
 import logging
 import re
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -20,15 +20,24 @@ import grpc.aio
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.payload import NO_PARTS
+from raftstorage.client.routing.relays import (
+    RELAY_AFTER_SECONDS,
+    RETURN_AFTER_SECONDS,
+    SearchSchedule,
+    SessionHolds,
+)
 from raftstorage.client.routing.retry import Backoff, Call, Random
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.transport.calls import ClientCall
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, SESSION_KEY, SESSION_METHOD, open_stream
+from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import Access
 
 from .direct import supported_direct_calls
+from .paths import FULL_SIZE_PING, PathProbe, Stream
+from .paths import Dial as Dial
 
 #: Called with a request's response, or with None if the stream was lost first.
 Callback = Callable[[pb.Event | None], None]
@@ -57,6 +66,8 @@ SILENCE_WARNING_SECONDS = 60.0
 #: How long to keep waiting on a silent connection once the node has responded on a new connection. A node that was
 #: only stalled responds on the old connection within this time.
 STALL_GRACE_SECONDS = 1.0
+#: The number of unanswered aborts and releases that are sent again on a new stream.
+MAX_REPEATED_RELEASES = 64
 MAX_BATCH_REQUESTS = 1024
 MAX_BATCH_BYTES = 8 << 20  # a larger request is sent alone in its own batch
 
@@ -185,24 +196,8 @@ class _NullOwner:
     def on_event(self, connection: Connection, event: pb.Event) -> None: ...
 
 
-class Stream(Protocol):
-    """The client side of a Session stream, with the interface of `grpc.aio`.
-
-    `read` returns EOF when the stream ends.
-    """
-
-    def read(self) -> Awaitable[Any]: ...
-    def write(self, request: pb.RequestBatch, /) -> Awaitable[None]: ...
-    def cancel(self) -> object: ...
-    def details(self) -> Awaitable[Any]: ...
-
-
-#: A context manager factory that opens a stream to an address, and closes the stream and its channel on exit.
-Dial = Callable[[str], AbstractAsyncContextManager[Stream]]
-
-
 @asynccontextmanager
-async def dial(address: str, access: Access | None = None) -> AsyncIterator[Stream]:
+async def dial(address: str | Route, access: Access | None = None) -> AsyncIterator[Stream]:
     """Open a session stream to the node at `address`.
 
     Raises AccessDenied if either side rejects the other's credentials.
@@ -213,18 +208,24 @@ async def dial(address: str, access: Access | None = None) -> AsyncIterator[Stre
             yield stream
     except grpc.aio.AioRpcError as error:
         if error.code() in ACCESS_DENIED_CODES:
-            raise AccessDenied(f"{address}: {error.details()}") from error
+            raise AccessDenied(f"{getattr(address, 'relay', address)}: {error.details()}") from error
         raise
 
 
 class Connection:
     """The session stream to `replica`, with automatic reconnection.
 
-    Call its methods only on the event loop thread.
+    `routes` lists the routes to a replica through relays. Call the methods only on the event loop thread.
     """
 
     def __init__(
-        self, replica: Replica, owner: ConnectionOwner, random: Random, loop: asyncio.AbstractEventLoop, dial: Dial
+        self,
+        replica: Replica,
+        owner: ConnectionOwner,
+        random: Random,
+        loop: asyncio.AbstractEventLoop,
+        dial: Dial,
+        routes: Callable[[Replica], Sequence[Route]] = lambda replica: (),
     ) -> None:
         self.replica = replica
         self.after_tid = b""  # the tid in the latest Hello, or the tid of a rollback since then
@@ -247,7 +248,17 @@ class Connection:
         self._session: asyncio.Task[None] | None = None
         self._runner: asyncio.Task[None] | None = None
         self._redial_wakeup: asyncio.Future[None] | None = None  # resolved to skip the reconnect backoff
-        self._probe_task: asyncio.Task[None] | None = None  # tries a new connection while the stream is silent
+        self._probe_task: asyncio.Task[None] | None = None  # searches for a path with new connections
+        self._routes = routes
+        self._route: Route | None = None  # the route of the current or next stream; None is the direct path
+        self._next_route: Route | None = None  # a route that a search has found
+        self._searches = SearchSchedule()
+        self._holds: SessionHolds | None = None  # tracked only while the stream is relayed
+        self._is_direct_usable = False  # the stream is relayed, but a direct connection has responded
+        self._releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)  # to send on the next stream
+        self._accepts_pings = False
+        self._is_send_stalled = False
+        self._direct_probe_at = 0.0  # when a blocked direct stream last caused a probe
         self._last_received = 0.0
         self._bytes_moved = (0, 0)  # the stream's byte counters at the last check
         self._last_part_sent = 0.0  # when a part was last written; a probe may be queued behind parts
@@ -259,6 +270,7 @@ class Connection:
         self._handshake_timeout = HANDSHAKE_TIMEOUT_SECONDS
 
     def start(self) -> None:
+        self._searches.restart(self._loop.time(), RELAY_AFTER_SECONDS)
         self._runner = self._loop.create_task(self._run())
 
     async def close(self) -> None:
@@ -268,6 +280,7 @@ class Connection:
             await asyncio.wait({runner})
         second, self._probe_task = self._probe_task, None
         if second is not None:
+            second.cancel()
             await asyncio.wait({second})
 
     def detach(self) -> None:
@@ -284,8 +297,14 @@ class Connection:
         If `callback` is None, the response is ignored. Multipart calls are sent one at a time, interleaved with
         other requests.
         """
+        if callback is None and call.kind in ("abort", "release"):
+            callback = partial(self._repeat_if_lost, call)
+            if not self.replica.connected:
+                callback(None)
         if not self.replica.connected:
             return None
+        if self._holds is not None:
+            self._holds.record(call, self._loop.time())
         if call.parts is not NO_PARTS:
             multipart = MultipartCall(call, callback, self._expect, self._forget)
             self._multipart_calls.append(multipart)
@@ -298,6 +317,11 @@ class Connection:
         else:
             self._wake_writer()
         return partial(self._cancel_request, request_id)
+
+    def _repeat_if_lost(self, call: Call, response: pb.Event | None) -> None:
+        """Repeat an abort or release on the next stream. A node that misses the loss keeps the session's locks."""
+        if response is None:
+            self._releases.append(call)
 
     def _wake_writer(self) -> None:
         """Wake the writer task if it is idle."""
@@ -329,68 +353,125 @@ class Connection:
         Called twice per second. `is_needed` means that no other replica could take over this replica's requests.
         """
         if not self.replica.connected or self._session is None:
+            self._search_if_due(now, is_urgent=is_needed)
             return
         if self._grpc_call is not None:
             before, self._bytes_moved = self._bytes_moved, self._grpc_call.transfer_progress()
+            self._is_send_stalled = self._grpc_call.is_send_stalled()
             if self._bytes_moved[0] > before[0] > 0 or self._bytes_moved[1] > before[1] > 0:
                 self._record_activity()  # a large message is making progress
         reset_after = RESET_NEEDED_AFTER_SECONDS if is_needed else RESET_AFTER_SECONDS
         if self._probe_sent is None:
-            limit = PROBE_AFTER_SECONDS if self._calls or self.replica.has_direct_waiter else PROBE_IDLE_SECONDS
-            if now - self._last_received > limit:
-                self._probe_sent = now
-                self.send(Call("load_before", pb.LoadBefore(oid=Z64, before=next_tid(Z64))), None)
+            self._probe_if_due(now)
+            if self._route is not None:
+                self._search_if_due(now, is_urgent=False)
         elif now - max(self._probe_sent, self._last_part_sent) > reset_after:
             log.warning("node at %s does not respond; reconnecting", self.replica.address)
-            self._session.cancel()
+            self._switch_path(None)
         elif now - self._probe_sent > SUSPECT_AFTER_SECONDS and not self.replica.suspect:
             if now >= self._next_silence_warning:
                 self._next_silence_warning = now + SILENCE_WARNING_SECONDS
                 log.warning("node at %s does not respond", self.replica.address)
             self.replica.suspect = True
-            if self._probe_task is not None:
-                self._probe_task.cancel()
-            self._probe_task = self._loop.create_task(self._probe_new_connections())
+            self._start_search(self._replace_dead_connection())
 
-    async def _probe_new_connections(self) -> None:
+    def discount_stall(self, seconds: float) -> None:
+        """Do not count as the replica's silence the `seconds` in which this process did not read from it."""
+        self._last_received += seconds
+        if self._probe_sent is not None:
+            self._probe_sent += seconds
+
+    def _probe_if_due(self, now: float) -> None:
+        """Send a probe if the stream is silent or stalled, or a direct stream waits for the replica.
+
+        While an answer is overdue, the probe fills whole packets, because the path may drop only those.
+        """
+        replica = self.replica
+        is_awaited = bool(self._calls) or replica.has_direct_waiter
+        is_silent = now - self._last_received > (PROBE_AFTER_SECONDS if is_awaited else PROBE_IDLE_SECONDS)
+        is_blocked = replica.has_direct_waiter and now - self._direct_probe_at > PROBE_AFTER_SECONDS
+        if is_silent or is_blocked or self._is_send_stalled:
+            self._probe_sent = self._direct_probe_at = now
+            small = Call("load_before", pb.LoadBefore(oid=Z64, before=next_tid(Z64)))
+            self.send(Call("ping", FULL_SIZE_PING) if is_awaited and self._accepts_pings else small, None)
+
+    def _search_if_due(self, now: float, *, is_urgent: bool) -> None:
+        """Search for a relay to a disconnected replica, or for the direct path to a relayed replica."""
+        if self._probe_task is not None and not self._probe_task.done():
+            return
+        if not self._searches.is_due(now, is_urgent=is_urgent):
+            return
+        if self.replica.connected:
+            self._start_search(self._find_direct_path())
+        elif self._route is None and self._routes(self.replica):
+            self._start_search(self._find_relay())
+
+    def _start_search(self, search: Coroutine[Any, Any, None]) -> None:
+        self._stop_search()
+        self._probe_task = self._loop.create_task(search)
+
+    def _stop_search(self) -> None:
+        if self._probe_task is not None:
+            self._probe_task.cancel()
+
+    def _create_probe(self) -> PathProbe:
+        return PathProbe(self._dial, self._owner.hello, self._handshake_timeout)
+
+    async def _replace_dead_connection(self) -> None:
         """Reconnect if the node responds on a new connection, which shows that the current connection is dead."""
         while self.replica.suspect:
-            seconds = await self._time_new_handshake()
+            probe = self._create_probe()
+            path = await probe.find([self.replica.address, *self._routes(self.replica)]) or probe.lossy_path
             # A node that was slow to respond on the new connection gets as much time again on the old one.
-            await asyncio.sleep(STALL_GRACE_SECONDS + (seconds or 0.0))
-            if seconds is not None and self.replica.suspect:
+            await asyncio.sleep(STALL_GRACE_SECONDS + probe.seconds)
+            if path is not None and self.replica.suspect:
                 log.warning("the connection to %s is dead; reconnecting", self.replica.address)
-                self.reset()
+                self._switch_path(path if isinstance(path, Route) else None)
                 return
 
-    async def _time_new_handshake(self) -> float | None:
-        """Return how many seconds the node takes to respond on a new connection, or None if it does not."""
-        try:
-            hello = self._owner.hello()
-            hello.after_tid = b""
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS), self._dial(self.replica.address) as stream:
-                started = self._loop.time()
-                try:
-                    await self._send_hello(stream, hello)
-                finally:
-                    stream.cancel()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError, EOFError, AccessDenied):
-            return None
-        return self._loop.time() - started
+    async def _find_relay(self) -> None:
+        probe = self._create_probe()
+        route = await probe.find(self._routes(self.replica))
+        self._searches.record_search(self._loop.time())
+        if isinstance(route, Route):
+            self._switch_path(route)
+        elif probe.failure is not None:
+            route, error = probe.failure
+            relay = route.relay if isinstance(route, Route) else route
+            self.replica.relay_error = f"{relay}: {_describe_cause(error, relay)}"
+
+    async def _find_direct_path(self) -> None:
+        self._is_direct_usable = await self._create_probe().find([self.replica.address]) is not None
+        self._searches.record_search(self._loop.time())
+        if self._is_direct_usable:
+            self._return_to_direct()
+
+    def _return_to_direct(self) -> None:
+        """Leave the relay, unless that would interrupt a request or end a lease."""
+        if self._holds is not None and not self._calls and self._holds.is_empty(self._loop.time()):
+            log.info("the node at %s can be reached directly again", self.replica.address)
+            self._is_direct_usable = False
+            self._switch_path(None)
 
     def reset(self) -> None:
-        """Reconnect immediately, by closing the current stream or by cutting the backoff short."""
+        """Reconnect immediately on the same path, by closing the stream or by cutting the backoff short."""
+        self._switch_path(self._route if self.replica.connected else self._next_route)
+
+    def _switch_path(self, route: Route | None) -> None:
+        """Reconnect immediately through `route`, or directly."""
+        self._next_route = route
         if self._session is not None:
             self._session.cancel()
         elif self._redial_wakeup is not None and not self._redial_wakeup.done():
             self._redial_wakeup.set_result(None)
 
     def warn_leader_unreachable(self) -> None:
-        """Warn once if the leader has never been reachable.
+        """Warn once if the leader has never been reachable, and no relay is left to try.
 
         Its address may be routable only from the other nodes.
         """
-        if not (self._warned_unreachable or self.replica.node_id):
+        may_be_relayed = self._routes(self.replica) and not self.replica.relay_error
+        if not (self._warned_unreachable or self.replica.node_id or may_be_relayed):
             self._warned_unreachable = True
             log.warning(
                 "the leader at %s cannot be reached; commits will wait until it is reachable or a new "
@@ -416,14 +497,20 @@ class Connection:
             # A refusal persists until an operator intervenes, so retry less often.
             refused = isinstance(error, REFUSALS)
             del task, error  # drop the references that keep the channel alive
+            if self._next_route is not None:
+                continue
+            self._search_if_due(self._loop.time(), is_urgent=False)
             self._redial_wakeup = self._loop.create_future()
             await asyncio.wait({self._redial_wakeup}, timeout=5.0 if refused else backoff.next(self._random))
 
     def _on_stream_lost(self, error: BaseException | None) -> None:
         was_connected = self.replica.connected
-        self._session = None
-        if self._probe_task is not None:
-            self._probe_task.cancel()
+        self._session = self._holds = None
+        if was_connected:
+            self._stop_search()
+            self._searches.restart(self._loop.time(), 0.0 if self._route and error else RELAY_AFTER_SECONDS)
+        elif not self.replica.last_error and not self.replica.node_id:
+            self._searches.restart(self._loop.time(), 0.0)  # the first attempt has failed
         self.replica.connected = False
         self.replica.endpoint = None
         self.replica.in_flight = 0
@@ -436,6 +523,12 @@ class Connection:
             self._handshake_timeout = min(2 * timeout, MAX_HANDSHAKE_TIMEOUT_FACTOR * HANDSHAKE_TIMEOUT_SECONDS)
         elif error is not None:
             reason = _describe_cause(error, self.replica.address)
+        if self._route is not None and not was_connected:  # the relay's refusal is not the replica's
+            self.replica.relay_error, reason, error = (
+                f"{self._route.relay}: {reason}",
+                self.replica.last_error,
+                None,
+            )
         if was_connected:
             log.info("lost the connection to the node at %s: %s", self.replica.address, _summarize_error(error))
         elif isinstance(error, ClusterError) and reason != self.replica.last_error:
@@ -449,7 +542,8 @@ class Connection:
         self._pending.clear()  # clear last: the callbacks check whether their request was sent
 
     async def _run_stream(self) -> None:
-        async with self._dial(self.replica.address) as stream:
+        self._route, self._next_route = self._next_route, None
+        async with self._dial(self._route or self.replica.address) as stream:
             writer: asyncio.Task[None] | None = None
             try:
                 async with asyncio.timeout(self._handshake_timeout):
@@ -473,13 +567,16 @@ class Connection:
 
     def _record_activity(self) -> None:
         self._last_received = self._loop.time()
-        self._probe_sent = None
-        self.replica.suspect = False
+        if not self._is_send_stalled:
+            self._probe_sent = None
+            self.replica.suspect = False
 
     def _on_batch(self, batch: pb.EventBatch) -> None:
         self._record_activity()
         for event in batch.events:
             self._receive(event)
+        if self._is_direct_usable:
+            self._return_to_direct()
 
     async def _send_hello(self, stream: Stream, hello: pb.Hello) -> list[pb.Event]:
         """Send `hello`, and return the first batch of events in response."""
@@ -503,6 +600,13 @@ class Connection:
                 f"{self.replica.address} sent an unexpected handshake response: {first.WhichOneof('kind')}"
             )
         _check_database(self.replica.address, hello, first.welcome)
+        route = self._route
+        if route is not None and route.node_id != first.welcome.node_id:
+            raise EOFError(f"the address of node {route.node_id} leads to node {first.welcome.node_id}")
+        self._is_send_stalled = self._is_direct_usable = False
+        self._accepts_pings = first.welcome.pings
+        self._holds = None if route is None else SessionHolds(first.welcome.lease_ms / 1000)
+        self.replica.relay, self.replica.relay_error = "" if route is None else route.relay, ""
         self._record_activity()
         self._bytes_moved = (0, 0)
         self.replica.node_id = first.welcome.node_id
@@ -515,7 +619,14 @@ class Connection:
         except BaseException:
             self.replica.connected = False
             raise
-        if isinstance(stream, ClientCall) and first.welcome.session and self.replica.connected:
+        self._stop_search()
+        self._searches.restart(self._loop.time(), RETURN_AFTER_SECONDS)
+        releases = [self._releases.popleft() for _ in range(len(self._releases))]
+        for call in releases:
+            self.send(call, None)
+        if route is not None:
+            log.info("connected to the node at %s through %s", self.replica.address, route.relay)
+        elif isinstance(stream, ClientCall) and first.welcome.session and self.replica.connected:
             metadata = {**stream.endpoint.metadata, SESSION_KEY: first.welcome.session}
             self.replica.endpoint = stream.endpoint._replace(metadata=metadata)
         for event in events:

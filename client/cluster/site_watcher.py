@@ -18,7 +18,8 @@ from raftstorage.proto.databases import MAX_NAME_CHARS
 from raftstorage.proto.tids import Z64
 
 from .addresses import FallbackName, parse_address
-from .session import Connection, Dial
+from .paths import Dial
+from .session import Connection
 
 #: Limit on the number of connections, which is needed because connections to removed members are never dropped.
 MAX_NODES = 16

@@ -20,9 +20,9 @@ LOAD_BUCKET_SIZE = 8
 MAX_CATCH_UP_READS = 128.0
 #: Consecutive reads sent to one replica before the balancer chooses again.
 MAX_CONSECUTIVE_READS = 32
-#: A replica is slow if its read latency exceeds SLOW_FACTOR times that of the fastest replica. The fastest latency
-#: counts as at least LATENCY_FLOOR_SECONDS.
-SLOW_FACTOR, LATENCY_FLOOR_SECONDS = 5.0, 0.001
+#: A replica is slow if its reads take this much longer than those of the fastest replica. If they take N times
+#: this much longer, the replica gets 1/N of its share.
+SLOW_MARGIN_SECONDS = 0.004
 #: The rate at which even a busy node reads and sends a large response.
 MIN_BYTES_PER_SECOND = 2 << 20
 
@@ -47,6 +47,9 @@ class Replica:
         partial_bytes: Returns how many bytes of an incomplete message have arrived.
         has_direct_waiter: True if a direct stream is waiting for this replica's response.
         is_witness_capable: See `Welcome.witnesses` in storage.proto.
+        can_relay: See `Welcome.relays` in storage.proto.
+        relay: The address of the node through which the replica is connected, or "" for a direct connection.
+        relay_error: Why the last attempt to reach the replica through a relay failed.
         witness_seconds: The smoothed duration of the read barriers in which the replica was a witness.
     """
 
@@ -70,6 +73,9 @@ class Replica:
     has_direct_waiter: bool = False
     is_witness_capable: bool = False
     witness_seconds: float = 0.0
+    can_relay: bool = False
+    relay: str = ""
+    relay_error: str = ""
 
 
 @dataclass(slots=True)
@@ -90,7 +96,10 @@ class ReplicaTable:
     initial_reads: Callable[[], float] = float
     #: The node ids of the voters, as the leader last reported them.
     voters: frozenset[int] = frozenset()
+    #: The members' advertised addresses, by node id.
+    members: dict[int, str] = field(default_factory=dict)
     _max_virtual_reads: float = 0.0  # the highest `virtual_reads` at which a replica was chosen
+    _slow_latency: float = math.inf  # a replica with a higher latency is slow
     # the last replica read from, and its remaining consecutive reads
     _sticky: tuple[Replica | None, int] = (None, 0)
 
@@ -115,10 +124,13 @@ class ReplicaTable:
         """Return the last known leader, whether or not it is connected, or None if there is none."""
         if not self.leader_id:
             return None
+        lost = None  # a load balancer's address may have led to the leader earlier
         for replica in tuple(self.replicas.values()):
             if replica.node_id == self.leader_id:
-                return replica
-        return self.replicas.get(self.leader_address)
+                if replica.connected:
+                    return replica
+                lost = lost or replica
+        return lost or self.replicas.get(self.leader_address)
 
     def connected(self) -> list[Replica]:
         return [replica for replica in tuple(self.replicas.values()) if replica.connected]
@@ -126,6 +138,7 @@ class ReplicaTable:
     def update_placement(self, replica: Replica, welcome: pb.Welcome) -> None:
         """Record the zone, the read weight and the capabilities that a replica reported in its handshake."""
         replica.is_witness_capable = welcome.witnesses
+        replica.can_relay = welcome.relays
         replica.max_chunk_bytes = welcome.max_chunk_bytes or BLOB_CHUNK_BYTES
         replica.chunk_bytes = BLOB_CHUNK_BYTES  # the speed of a new connection is unknown
         replica.zone = welcome.zone
@@ -157,8 +170,8 @@ class ReplicaTable:
         """Choose the connected replica for the next read, or return None if there is none.
 
         In order of priority, prefer replicas that are responsive, have applied `at_least`, are in the client's
-        zone, have few requests in flight, and have received the least of their share. A slow replica gets a
-        smaller share.
+        zone and not relayed, have few requests in flight, and have received the least of their share. A
+        slow replica gets a smaller share.
 
         `leader_first` prefers the leader. `leader_last` avoids it, because every commit needs the leader but only
         some of the followers.
@@ -174,7 +187,7 @@ class ReplicaTable:
                 replica.suspect,
                 replica.applied_tid < at_least,
                 leader_first and replica.node_id != leader,
-                replica.in_other_zone,
+                replica.in_other_zone or replica.relay != "",
                 not replica.weight,
                 leader_last and replica.node_id == leader,
                 replica.in_flight // LOAD_BUCKET_SIZE,
@@ -192,9 +205,8 @@ class ReplicaTable:
                 best.virtual_reads = self._max_virtual_reads - MAX_CATCH_UP_READS
             elif best.virtual_reads > self._max_virtual_reads:
                 self._max_virtual_reads = best.virtual_reads
-            slowness = best.latency / (
-                SLOW_FACTOR * (fastest if fastest > LATENCY_FLOOR_SECONDS else LATENCY_FLOOR_SECONDS)
-            )
+            self._slow_latency = fastest + SLOW_MARGIN_SECONDS
+            slowness = (best.latency - fastest) / SLOW_MARGIN_SECONDS
             best.virtual_reads += (slowness if slowness > 1.0 else 1.0) * DEFAULT_READ_WEIGHT / (best.weight or 1)
         if exclude:  # Stop reusing the replica of the last read, because that replica may have been slow.
             self._sticky = None, 0
@@ -203,7 +215,7 @@ class ReplicaTable:
     def choose_sticky_reader(self, at_least: bytes) -> Replica | None:
         """Choose a replica as `choose_reader` does, but keep the same replica for several consecutive reads.
 
-        A replica that has just served a read serves the next one in half the time.
+        A replica that has just served a read serves the next one in half the time. A slow replica is not kept.
         """
         latest, left = self._sticky
         if (
@@ -213,6 +225,7 @@ class ReplicaTable:
             and not latest.suspect
             and latest.applied_tid >= at_least
             and latest.in_flight < LOAD_BUCKET_SIZE
+            and latest.latency <= self._slow_latency
         ):
             self._sticky = latest, left - 1
             latest.virtual_reads += DEFAULT_READ_WEIGHT / (latest.weight or 1)

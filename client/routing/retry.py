@@ -138,6 +138,8 @@ def explain_leader(table: ReplicaTable) -> str:
             f": the leader, node {table.leader_id} at {leader.address}, is unresponsive" if leader.suspect else ""
         )
     reason = leader.last_error or "no answer yet"
+    if leader.relay_error:
+        reason += f" (nor through {leader.relay_error})"
     return f": the leader, node {table.leader_id} at {leader.address}, cannot be reached: {reason}"
 
 

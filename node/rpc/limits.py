@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
+from raftstorage.proto.transport.relay import MAX_CHUNK_BYTES
 
 #: The size limit of a request, unless its method or its kind declares another limit.
 MAX_REQUEST_BYTES = 64 << 10
@@ -24,6 +25,7 @@ _MESSAGE_LIMITS: Mapping[str, int] = {
     "raftstorage.v1.Peers/Snapshot": MAX_MESSAGE_BYTES,
     "raftstorage.v1.Storage/Session": MAX_REQUEST_BATCH_BYTES,
     "raftstorage.v1.Storage/Calls": 2 * MAX_REQUEST_BYTES,
+    "raftstorage.v1.Storage/Relay": MAX_CHUNK_BYTES + 16,
     "raftstorage.v1.Admin/ChangeDatabases": 1 << 20,
 }
 
@@ -44,6 +46,16 @@ class LimitedCall(Protocol):
     def buffered_bytes(self) -> int: ...
 
     def reset(self, reason: str) -> None: ...
+
+
+class ExtraConnection:
+    """A connection that a call has caused. It counts as another call of the tenant, and has no buffers."""
+
+    def buffered_bytes(self) -> int:
+        return 0
+
+    def reset(self, reason: str) -> None:
+        """Do nothing. The connection ends with its call."""
 
 
 class TenantLimiter:

@@ -12,8 +12,8 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context, copy_context
 from pathlib import Path
 from typing import Any, NoReturn
@@ -22,7 +22,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 from raftstorage.node.options import split_address
-from raftstorage.node.rpc.limits import UNAUTHENTICATED, Tenant, TenantLimiter
+from raftstorage.node.rpc.limits import UNAUTHENTICATED, ExtraConnection, Tenant, TenantLimiter
 from raftstorage.proto.transport.calls import (
     EOF,
     Call,
@@ -216,6 +216,7 @@ class Server:
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self._silent: dict[socket.socket, None] = {}  # accepted, but nothing received yet; oldest first
         self._connections: dict[Connection, None] = {}  # an ordered set, oldest first
+        self._reserved = 0  # connections that handlers have opened for their callers
         self._serving: set[asyncio.Task[None]] = set()
         self._context = Context()
 
@@ -288,11 +289,7 @@ class Server:
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_RETRY_SECONDS, self._resume_accepting, listening)
             return
-        if (
-            len(self._connections) + len(self._handshake_tasks) >= self._max_connections
-            and not self._evict_silent_connection()
-            and not self._evict_idle_connection()
-        ):
+        if not self._make_room():
             connection.close()
             return
         task = loop.create_task(
@@ -300,6 +297,11 @@ class Server:
         )
         self._handshake_tasks.add(task)
         task.add_done_callback(self._handshake_tasks.discard)
+
+    def _make_room(self) -> bool:
+        """Return whether one more connection may be opened. Closes an unused connection if necessary."""
+        count = len(self._connections) + len(self._handshake_tasks) + self._reserved
+        return count < self._max_connections or self._evict_silent_connection() or self._evict_idle_connection()
 
     def _resume_accepting(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:  # the socket is still open
@@ -367,6 +369,24 @@ class Server:
                 log.info("TLS handshake with %s failed: %s", peer, error.reason or error)
             elif not isinstance(error, OSError):  # OSError includes TimeoutError
                 raise
+
+    @asynccontextmanager
+    async def reserve_connection(self, call: ServerCall) -> AsyncIterator[None]:
+        """Count a connection that a handler opens for `call` toward the limits of the server and of the tenant.
+
+        Aborts the call if there is no room.
+        """
+        if not ((call.tenant is None or self.tenants.has_room(call.tenant)) and self._make_room()):
+            await call.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many connections are open")
+        extra = ExtraConnection()
+        if call.tenant is not None:
+            self.tenants.add(extra, call.tenant)
+        self._reserved += 1
+        try:
+            yield
+        finally:
+            self._reserved -= 1
+            self.tenants.discard(extra)
 
     def add_connection(self, connection: Connection) -> None:
         self._connections[connection] = None

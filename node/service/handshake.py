@@ -22,13 +22,14 @@ from raftstorage.proto.versions import Range
 
 
 class ReadShare(NamedTuple):
-    """Settings that clients use to distribute reads over the nodes.
+    """Settings that clients use to distribute their requests over the nodes.
 
-    See `Welcome.zone` and `Welcome.read_weight`.
+    See `Welcome.zone`, `Welcome.read_weight` and `Welcome.relays`.
     """
 
     zone: str = ""
     weight: int = 100
+    relays: bool = False
 
 
 DEFAULT_READ_SHARE = ReadShare()
@@ -97,6 +98,8 @@ def welcome_message(
         reserves=limits.max_reservation_ms > 0,
         zone=share.zone,
         read_weight=share.weight,
+        relays=share.relays,
+        pings=True,
     )
 
 

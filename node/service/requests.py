@@ -86,6 +86,10 @@ def _leave(request: pb.Leave, responder: Responder) -> None:
     responder(pb.Event(left=pb.Left()))
 
 
+def _ping(request: pb.Ping, responder: Responder) -> None:
+    responder(pb.Event(ping=request))
+
+
 def _aborted() -> pb.Event:
     """Return a follower's response to Abort, Release and DiscardUploads, which concern only the leader."""
     return pb.Event(aborted=pb.Aborted())
@@ -113,6 +117,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "tier": RequestType(lambda node: node.tier.handle, check_tier, not_leader, max_bytes=1 << 20),
     "check_blob_store": RequestType(lambda node: node.tier.check_blob_store, check_blob_store),
     "leave": RequestType(lambda node: _leave),
+    "ping": RequestType(lambda node: _ping),
     "pack_progress": RequestType(_pack_progress),
     "pack": RequestType(_pack, validation.check_pack, not_leader),
     "keep_garbage": RequestType(lambda node: node.subscriptions.keep_garbage, no_leader=not_leader),

@@ -10,6 +10,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_grpc
 from raftstorage.node.process.runtime import connection_limit
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.rpc.relay import RelayService
 from raftstorage.node.rpc.tls import Security
 from raftstorage.proto import admin_pb2, admin_pb2_grpc, raft_pb2, raft_pb2_grpc, storage_pb2, storage_pb2_grpc
 
@@ -23,7 +24,9 @@ LEADER = "raftstorage.leader"
 class GrpcServer:
     """The gRPC server with its health status. `bind` reserves the port, and `start` begins serving."""
 
-    def __init__(self, driver: Driver, peers: Any, storage: Any, admin: Any, security: Security) -> None:
+    def __init__(
+        self, driver: Driver, peers: Any, storage: Any, admin: Any, security: Security, *, relay: bool
+    ) -> None:
         self._driver = driver
         self._security = security
         # The type stubs do not include `aio`.
@@ -36,6 +39,11 @@ class GrpcServer:
         self._servers = [server]
         raft_pb2_grpc.add_PeersServicer_to_server(peers, server)  # type: ignore[no-untyped-call]
         storage_pb2_grpc.add_StorageServicer_to_server(storage, server)  # type: ignore[no-untyped-call]
+        # A removed node no longer learns who the members are.
+        relays = RelayService(
+            server, lambda: {} if driver.was_removed else driver.membership.addresses, is_enabled=relay
+        )
+        driver.on_membership.append(lambda membership: relays.close_removed())
         admin_pb2_grpc.add_AdminServicer_to_server(admin, server)  # type: ignore[no-untyped-call]
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         described = (raft_pb2, storage_pb2, admin_pb2, health_pb2, reflection_pb2)

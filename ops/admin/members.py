@@ -9,11 +9,10 @@ from typing import Any
 
 import grpc
 from raftstorage.node.diagnostics.status import NodeStatus, group_by_cluster, leader_of
-from raftstorage.ops.admin.status import CHANNEL_OPTIONS, StatusClient, find_unqueried_members, scalar_fields
+from raftstorage.ops.admin.status import StatusClient, find_unqueried_members, scalar_fields
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
-from raftstorage.proto.transport.channels import command_channel
 from rich.console import Console
 from rich.table import Table
 
@@ -44,6 +43,13 @@ def find_leader(addresses: Sequence[str], timeout: float) -> str:
     Raises NoLeader after `timeout` seconds. Raises CommandError if the nodes belong to different clusters, or all
     of them deny access.
     """
+    leader, channel = _connect_to_leader(addresses, timeout)
+    channel.close()
+    return leader
+
+
+def _connect_to_leader(addresses: Sequence[str], timeout: float) -> tuple[str, grpc.Channel]:
+    """Return the result of `find_leader`, and a channel to that leader, which the caller must close."""
     deadline, denied = time.monotonic() + timeout, False
     with StatusClient(addresses) as client:
         while True:
@@ -57,7 +63,7 @@ def find_leader(addresses: Sequence[str], timeout: float) -> str:
             statuses += _query_reported_leaders(statuses)
             leader = leader_of(statuses)
             if leader is not None:
-                return leader.address
+                return leader.address, client.take_channel(leader.address)
             if time.monotonic() > deadline:
                 reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
                 raise NoLeader(f"no leader was found ({reasons})")
@@ -98,8 +104,8 @@ def call_leader(
     """
     deadline = time.monotonic() + timeout
     while True:
-        leader = find_leader(addresses, deadline - time.monotonic())
-        with command_channel(leader, options=CHANNEL_OPTIONS) as channel:
+        leader, channel = _connect_to_leader(addresses, deadline - time.monotonic())
+        with channel:
             try:
                 stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
                 return getattr(stub, method)(request, timeout=timeout)

@@ -38,9 +38,10 @@ from raftstorage.proto.tids import Z64, tid_to_seconds
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
     CommandAccess,
-    command_channels,
     describe_rpc_error,
 )
+from raftstorage.proto.transport.forwarder import has_routes, is_forwarded, member_channels, record_routes
+from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.util.text import format_count
 from rich.console import Console
 from rich.table import Table
@@ -129,6 +130,15 @@ class StatusClient:
         for channel in self._channels.values():
             channel.close()
 
+    def take_channel(self, address: str) -> grpc.Channel:
+        """Return a channel to `address`, which the caller must close.
+
+        It is the channel of the last query, if any, because a load balancer may send a new one to another node.
+        """
+        return (
+            self._channels.pop(address, None) or member_channels([address], CHANNEL_OPTIONS, self._access)[address]
+        )
+
     def query(
         self,
         timeout: float = 2.0,
@@ -142,14 +152,25 @@ class StatusClient:
 
         With `wait`, nodes that refuse the connection are retried until the timeout. With `activity`, the responses
         include recent rates, latencies and events, and with `databases` all databases. A node's failure is
-        reported in its NodeStatus, not raised.
+        reported in its NodeStatus, not raised. A node that only other nodes can reach is queried through a relay,
+        which may take longer.
 
         Raises CommandError if the nodes do not have the database that this client was created for.
         """
         targets = list(self._addresses if addresses is None else addresses)
         request = pb.StatusRequest(activity=activity, database=self._database, databases=databases)
-        answers = self.call("Status", request, timeout, targets, wait=wait)
-        statuses = [each if isinstance(each, NodeStatus) else NodeStatus(a, each) for a, each in answers.items()]
+
+        def ask(nodes: Sequence[str]) -> dict[str, NodeStatus]:
+            answers = self.call("Status", request, timeout, nodes, wait=wait)
+            return {
+                a: each if isinstance(each, NodeStatus) else NodeStatus(a, each) for a, each in answers.items()
+            }
+
+        unrouted = [address for address in targets if not has_routes(address) or address in self._channels]
+        found = ask(targets)
+        _record_routes(list(found.values()))
+        found |= ask([a for a in unrouted if found[a].reply is None and not found[a].denied and has_routes(a)])
+        statuses = list(found.values())
         if addresses is None and not is_default_name(self._database):
             _require_database(statuses, self._database)
         return statuses
@@ -159,7 +180,7 @@ class StatusClient:
     ) -> dict[str, Any]:
         """Call an Admin method on each node. Returns by address the response, or a NodeStatus with the error."""
         closed = [address for address in addresses if address not in self._channels]
-        self._channels |= command_channels(closed, CHANNEL_OPTIONS, self._access, timeout)
+        self._channels |= member_channels(closed, CHANNEL_OPTIONS, self._access, timeout)
         calls = {}
         for address in addresses:
             stub = admin_pb2_grpc.AdminStub(self._channels[address])  # type: ignore[no-untyped-call]
@@ -173,6 +194,19 @@ class StatusClient:
                 # Drop the channel, because a restarted pod has a new IP address under the same name.
                 self._channels.pop(address).close()
         return answers
+
+
+def _record_routes(statuses: Sequence[NodeStatus]) -> None:
+    """Record which of the responding nodes are connected to each member, and so could relay to it."""
+    found: dict[tuple[str, str], list[Route]] = {}
+    for status in statuses:
+        if status.reply is not None and not is_forwarded(status.address):
+            for peer in status.reply.peers:
+                routes = found.setdefault((peer.address, status.reply.cluster_id), [])
+                if peer.connected:
+                    routes.append(Route(status.address, peer.node_id, peer.address))
+    for (address, cluster_id), routes in found.items():
+        record_routes(address, cluster_id, routes)
 
 
 def _require_database(statuses: Sequence[NodeStatus], name: str) -> None:

@@ -15,7 +15,9 @@ from raftstorage.ops.admin.status import CHANNEL_OPTIONS, ClusterPoller, StatusC
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
-from raftstorage.proto.transport.channels import CommandAccess, command_channel, describe_rpc_error
+from raftstorage.proto.transport.channels import CommandAccess, describe_rpc_error
+from raftstorage.proto.transport.forwarder import has_routes, member_channel, record_routes
+from raftstorage.proto.transport.relay import Route
 
 #: The delay before retrying a node that lags or is packing.
 RETRY_SECONDS = 0.5
@@ -67,6 +69,9 @@ def verify(
     found.
     """
     nodes = [NodeResult(m.node_id, m.address) for m in list_members(addresses, min(timeout, 30.0)).members]
+    for node in nodes:  # a node does not report itself as a peer, so the node at a given address may have no route
+        if node.address not in addresses and not has_routes(node.address):
+            record_routes(node.address, "", [Route(each, node.node_id, node.address) for each in addresses])
     # Query the status even if `tid` is given, because older nodes would ignore the name of the database.
     last = _last_tid(addresses, database, timeout)
     request = pb.VerifyRequest(tid=tid or last, references=references, database=database)
@@ -159,7 +164,7 @@ def _verify_node(
 
 def _stream_reports(address: str, request: pb.VerifyRequest, timeout: float, access: CommandAccess) -> Any:
     """Yield a node's progress reports. Raises grpc.RpcError after `timeout` seconds without a report."""
-    with command_channel(address, CHANNEL_OPTIONS, access) as channel:
+    with member_channel(address, CHANNEL_OPTIONS, access) as channel:
         call = admin_pb2_grpc.AdminStub(channel).Verify(request)  # type: ignore[no-untyped-call]
         watchdog = threading.Timer(timeout, call.cancel)
         watchdog.start()

@@ -58,6 +58,9 @@ _MAX_DETAILS_BYTES = 4000
 _LARGE_WRITE_BYTES = 64 << 10
 #: Field types in Linux's struct tcp_info.
 _U32, _U64 = Struct("=I"), Struct("=Q")
+_RETRANSMITS_OFFSET = 2
+#: After this many consecutive retransmission timeouts, a connection's sending side counts as stalled.
+STALLED_RETRANSMITS = 2
 _STATUS = {str(code.value[0]): code for code in grpc.StatusCode}
 #: The gRPC status for the HTTP/2 error code of a stream reset. Other codes map to INTERNAL.
 _RESET_STATUS = {
@@ -109,6 +112,8 @@ class Connection(asyncio.Protocol):
         self.has_received = False
         #: When the connection was established, on the loop's clock.
         self.opened_at = 0.0
+        #: The connection to the relay that carries this connection's bytes, or None if this connection is direct.
+        self.carrier: Connection | None = None
         self._on_new_call = on_new_call
         self._blocked_calls: set[Call] = set()  # calls waiting until they can write
 
@@ -225,14 +230,27 @@ class Connection(asyncio.Protocol):
         more data is waiting. If either grows, the peer is alive. Pings do not count, because a proxy answers them
         itself. Returns zeros if the operating system does not provide TCP_INFO.
         """
+        if self.carrier is not None:
+            return self.http2.total_partial_bytes(), self.carrier.transfer_progress()[1]
         try:
-            info = self.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+            info = self._tcp_info()
             (segment,), (unacknowledged,) = _U32.unpack_from(info, 16), _U32.unpack_from(info, 24)
             (acked_bytes,) = _U64.unpack_from(info, 120)
         except (AttributeError, OSError, ValueError, struct.error):  # not Linux, or the socket is closed
             return 0, 0
         has_backlog = self.paused or segment * unacknowledged >= _LARGE_WRITE_BYTES
         return self.http2.total_partial_bytes(), acked_bytes if has_backlog else 0
+
+    def is_send_stalled(self) -> bool:
+        """Return whether the kernel keeps retransmitting the same data, whatever the peer sends meanwhile."""
+        try:
+            return (self.carrier or self)._tcp_info()[_RETRANSMITS_OFFSET] >= STALLED_RETRANSMITS
+        except (AttributeError, OSError, ValueError):  # not Linux, or the socket is closed
+            return False
+
+    def _tcp_info(self) -> bytes:
+        info: bytes = self.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
+        return info
 
 
 class MessageFuture:
@@ -432,6 +450,10 @@ class Call:
         """See `Connection.transfer_progress`."""
         return self.connection.transfer_progress()
 
+    def is_send_stalled(self) -> bool:
+        """See `Connection.is_send_stalled`."""
+        return self.connection.is_send_stalled()
+
     def use_large_buffers(self) -> None:
         """Let more data be in flight, so that large messages need fewer window updates and wake-ups.
 
@@ -615,24 +637,14 @@ async def connect(
 
     Raises OSError if no server is reachable or the handshake fails, and TlsError if the TLS files cannot be used.
     """
-    tls_options: dict[str, Any] = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
-    loop = asyncio.get_running_loop()
+    if tls is not None:
+        tls[0]()  # report unusable files even if no server is reachable
     failures: dict[SocketAddress, OSError] = {}
     while (connected := await dialing.dial_first(candidates, failures)) is not None:
         sock, address = connected
-        create: Any = loop.create_unix_connection if address[0].startswith("/") else loop.create_connection
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                _, connection = await create(
-                    lambda: Connection(Http2Connection(is_server=False, max_message_bytes=max_message_bytes)),
-                    sock=sock,
-                    **tls_options,
-                )
-            return connection, address
-        except BaseException as error:
-            sock.close()
-            if not isinstance(error, OSError):  # includes TimeoutError
-                raise
+            return await start_connection(sock, tls, max_message_bytes), address
+        except OSError as error:  # includes TimeoutError
             failures[address] = error
     if not failures:
         raise OSError(errno.EADDRNOTAVAIL, "no address to connect to")
@@ -643,6 +655,25 @@ async def connect(
     (host, port), failure = failures.popitem()
     code = failure.errno or errno.ETIMEDOUT
     raise ConnectionError(code, f"{host}:{port}: {os.strerror(code)}")
+
+
+async def start_connection(sock: socket.socket, tls: TlsConfig | None, max_message_bytes: int) -> Connection:
+    """Start TLS, if any, and HTTP/2 on a connected socket. Closes the socket, and raises OSError, on failure."""
+    loop = asyncio.get_running_loop()
+    create: Any = loop.create_unix_connection if sock.family == socket.AF_UNIX else loop.create_connection
+    try:
+        tls_options: dict[str, Any] = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            _, connection = await create(
+                lambda: Connection(Http2Connection(is_server=False, max_message_bytes=max_message_bytes)),
+                sock=sock,
+                **tls_options,
+            )
+    except BaseException:
+        sock.close()
+        raise
+    started: Connection = connection
+    return started
 
 
 def status_from_headers(headers: Headers) -> CallStatus:

@@ -16,17 +16,21 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import grpc
 import grpc.aio
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
 
-from .calls import Channel, ClientCall, Connection, Endpoint, connect
-from .dialing import SocketAddress, ip_hint
+from . import dialing
+from .calls import EOF, Channel, ClientCall, Connection, Endpoint, connect, start_connection
+from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress, ip_hint
+from .relay import RELAY_METHOD, Route, splice
+from .sockets import close_after_fork
 from .tls import TLS_VARIABLE, VALIDITY_ERRORS, Access, TlsError, TlsFiles, client_access, diagnose_own_certificate
 
 #: The timeout of a connection that only probes a server's TLS setup.
@@ -155,7 +159,7 @@ MAX_MESSAGE_BYTES = 512 << 20
 
 @asynccontextmanager
 async def open_stream(
-    address: str, method: str, parse: Callable[[bytes], Any], access: Access | None = None
+    address: str | Route, method: str, parse: Callable[[bytes], Any], access: Access | None = None
 ) -> AsyncIterator[ClientCall]:
     """Start a streaming call of `method` at `address`, on a dedicated connection.
 
@@ -167,7 +171,7 @@ async def open_stream(
 
 @asynccontextmanager
 async def open_channel(
-    address: str,
+    address: str | Route,
     access: Access | None = None,
     *,
     dns_timeout: float = DNS_TIMEOUT_SECONDS,
@@ -176,7 +180,7 @@ async def open_channel(
     """Open a channel to `address` (host:port) on a new connection, because an existing connection may be dead.
 
     `access` holds the TLS credentials; with None, the connection is in plain text. `max_message_bytes` limits the
-    size of a response.
+    size of a response. With a `Route`, the connection goes through a relay.
 
     Raises grpc.aio.AioRpcError. Its code is UNAVAILABLE if the name does not resolve within `dns_timeout` seconds
     or a TLS file cannot be used, and UNAUTHENTICATED if either side rejects the other's certificate.
@@ -186,9 +190,72 @@ async def open_channel(
 
 
 @asynccontextmanager
-async def _open_connection(
-    address: str, access: Access | None, dns_timeout: float, max_message_bytes: int
+async def open_relay(route: Route, access: Access | None) -> AsyncIterator[ClientCall]:
+    """Start a Relay call, and wait until the relay has connected to the member. Raises as `open_channel` does."""
+    async with open_stream(route.relay, RELAY_METHOD, pb.RelayChunk.FromString, access) as call:
+        call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+                is_connected = await call.read() is not EOF
+        except TimeoutError:
+            is_connected = False
+        if not is_connected:
+            raise _rpc_error(f"{route.relay} did not connect to node {route.node_id} in time")
+        yield call
+
+
+async def dial_address(address: str) -> socket.socket:
+    """Return a non-blocking TCP socket that is connected to host:port. Raises OSError on failure."""
+    try:
+        candidates = await _find_candidates(address, DNS_TIMEOUT_SECONDS)
+    except grpc.aio.AioRpcError as error:
+        raise OSError(error.details()) from error
+    failures: dict[SocketAddress, OSError] = {}
+    if (connected := await dialing.dial_first(candidates, failures)) is None:
+        raise next(iter(failures.values()), OSError("no address to connect to"))
+    return connected[0]
+
+
+def _open_connection(
+    address: str | Route, access: Access | None, dns_timeout: float, max_message_bytes: int
+) -> AbstractAsyncContextManager[tuple[Connection, Endpoint]]:
+    if isinstance(address, Route):
+        return _open_relayed_connection(address, access, max_message_bytes)
+    return _open_direct_connection(address, access, dns_timeout, max_message_bytes)
+
+
+@asynccontextmanager
+async def _open_relayed_connection(
+    route: Route, access: Access | None, max_message_bytes: int
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
+    async with open_relay(route, access) as call:
+        tls = None if access is None else (access.context, access.files.server_name or _host(route.address))
+        try:
+            near, far = socket.socketpair()
+        except OSError as error:
+            raise _rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
+        for each in (near, far):
+            close_after_fork(each)
+            each.setblocking(False)
+        copying = asyncio.create_task(splice(far, call))
+        try:
+            try:
+                connection = await start_connection(near, tls, max_message_bytes)
+            except (OSError, TlsError) as error:
+                details = getattr(error, "verify_message", "") or str(error) or "no TLS handshake"
+                raise _rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
+            connection.carrier = call.connection
+            try:
+                yield connection, call.endpoint._replace(authority=route.address, tls=tls)
+            finally:
+                connection.abort(ConnectionError("the connection is no longer needed"))
+        finally:
+            copying.cancel()
+            await asyncio.wait({copying})
+
+
+async def _find_candidates(address: str, dns_timeout: float) -> Callable[[], list[SocketAddress]]:
+    """Resolve `address`, and return a function that lists its IP addresses and its current IP hint."""
     try:
         addresses = await _resolve_address(address, dns_timeout)
     except grpc.aio.AioRpcError:
@@ -200,6 +267,14 @@ async def _open_connection(
         hint = ip_hint(address)
         return [*addresses, (hint, int(address.rpartition(":")[2]))] if hint else addresses
 
+    return candidates
+
+
+@asynccontextmanager
+async def _open_direct_connection(
+    address: str, access: Access | None, dns_timeout: float, max_message_bytes: int
+) -> AsyncIterator[tuple[Connection, Endpoint]]:
+    candidates = await _find_candidates(address, dns_timeout)
     access = await _negotiate_access(access, candidates())
     tls = None if access is None else (access.context, access.files.server_name or _host(address))
     try:
@@ -282,7 +357,7 @@ def describe_rpc_error(error: Any, address: str, access: CommandAccess = None) -
     code, details = error.code(), error.details() or ""
     if not details.startswith("failed to connect"):
         return code, details
-    better = asyncio.run(explain_connect_error(_rpc_error(details, code), address, _resolve_access(access)))
+    better = asyncio.run(explain_connect_error(_rpc_error(details, code), address, resolve_access(access)))
     return better.code(), better.details() or ""
 
 
@@ -298,16 +373,20 @@ def command_channels(
     options: Sequence[tuple[str, Any]] = (),
     access: CommandAccess = None,
     dns_timeout: float = DNS_TIMEOUT_SECONDS,
+    forwarded: Mapping[str, str] | None = None,
 ) -> dict[str, grpc.Channel]:
     """Resolve each address, and open a blocking gRPC channel to it.
 
     `dns_timeout` applies to all lookups together. A name that does not resolve in time is passed to gRPC, which
-    reports the error. Raises TlsError if the TLS files cannot be used.
+    reports the error. `forwarded` has the gRPC targets of the addresses that are not connected to directly. Raises
+    TlsError if the TLS files cannot be used.
     """
-    resolved_access = _resolve_access(access)
-    targets = asyncio.run(_resolve_targets(addresses, dns_timeout)) if addresses else []
+    resolved_access = resolve_access(access)
+    targets = dict(forwarded or {})
+    if direct := [address for address in addresses if address not in targets]:
+        targets.update(zip(direct, asyncio.run(_resolve_targets(direct, dns_timeout)), strict=True))
     opened = {}
-    for address, target in zip(addresses, targets, strict=True):
+    for address, target in targets.items():
         authority = "localhost" if address.startswith(UNIX_PREFIX) else address
         given = [*options, ("grpc.default_authority", authority)]
         opened[address] = (
@@ -328,7 +407,7 @@ async def _resolve_targets(addresses: Sequence[str], dns_timeout: float) -> list
     return [each if isinstance(each, str) else name for name, each in zip(addresses, found, strict=True)]
 
 
-def _resolve_access(access: CommandAccess) -> Access | None:
+def resolve_access(access: CommandAccess) -> Access | None:
     """Return the credentials that `access` selects, or None for plain text."""
     return client_access() if access is None else access or None
 

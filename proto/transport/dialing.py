@@ -16,10 +16,13 @@ import ipaddress
 import math
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack
+from typing import Any, TypeVar
 
 from .sockets import socket_for
+
+T = TypeVar("T")
 
 #: An IP address and a port, or the path of a Unix socket and 0.
 SocketAddress = tuple[str, int]
@@ -132,6 +135,29 @@ async def dial_first(
         for sock in pending:
             loop.remove_writer(sock)
             sock.close()
+
+
+async def race(paths: Sequence[T], probe: Callable[[T], Coroutine[Any, Any, bool]], seconds: float) -> T | None:
+    """Return the first path whose probe succeeds within `seconds`, or None. Earlier paths get a head start."""
+    loop = asyncio.get_running_loop()
+    deadline, untried = loop.time() + seconds, list(paths)
+    running: dict[asyncio.Task[bool], T] = {}
+    try:
+        while (untried or running) and (left := deadline - loop.time()) > 0:
+            if untried:
+                running[loop.create_task(probe(untried[0]))] = untried[0]
+                del untried[0]
+            wait = min(left, ATTEMPT_DELAY_SECONDS) if untried else left
+            await asyncio.wait(running, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
+            for task in [each for each in running if each.done()]:
+                path = running.pop(task)
+                if not task.cancelled() and task.result():
+                    return path
+        return None
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
 
 
 def _start_connecting(address: SocketAddress) -> tuple[socket.socket, bool]:

@@ -137,6 +137,7 @@ calls: dict[str, st.SearchStrategy[Any]] = {
     ),
     "report_loads": st.builds(pb.ReportLoads, oids=octets),
     "get_warm_list": st.builds(pb.GetWarmList),
+    "ping": st.builds(pb.Ping, padding=octets),
     "load_serial": st.builds(
         pb.LoadSerial, oid=octets, serial=octets, at_least=at_least, in_pieces=st.booleans(), piece=few
     ),

@@ -139,6 +139,7 @@ def test_no_request_shows_or_changes_another_database(
         "hold_writers": {},
         "report_loads": {},
         "get_warm_list": {},
+        "ping": {},
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
         "keep_garbage": {},

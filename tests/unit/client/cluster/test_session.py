@@ -112,7 +112,9 @@ def test_slow_transfer_counts_as_activity(
 ) -> None:
     def run_check() -> bool:
         each = next(each for each in storage.cluster._replicas.connections.values() if each.replica.connected)
-        each._grpc_call = SimpleNamespace(transfer_progress=iter(moved).__next__, is_writable=False)
+        each._grpc_call = SimpleNamespace(
+            transfer_progress=iter(moved).__next__, is_send_stalled=bool, is_writable=False
+        )
         now = each._loop.time()
         for number in range(len(moved)):
             each.check(now + 20.0 * (number + 1))

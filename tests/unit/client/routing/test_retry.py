@@ -82,6 +82,18 @@ def test_a_replica_gets_its_share_by_weight_and_less_when_it_is_slow() -> None:
     assert shares(table)["b"] == 1000, "the only connected replica must get all reads"
 
 
+@pytest.mark.parametrize("near_seconds", [0.0002, 0.005, 0.05])
+@pytest.mark.parametrize("replicas", ["ab", "abc"])
+def test_a_replica_that_is_50_ms_farther_serves_under_a_tenth_of_the_loads(near_seconds, replicas) -> None:
+    table = FlowDriver(*replicas).table
+    served = dict.fromkeys(replicas, 0)
+    for _ in range(2000):
+        replica = table.choose_sticky_reader(Z64)
+        served[replica.address] += 1
+        replica.latency += (near_seconds + 0.05 * (replica.address == "b") - replica.latency) / 8
+    assert 0 < served["b"] < 200
+
+
 def test_a_small_weight_is_not_exceeded() -> None:
     table = FlowDriver("a", "b").table
     table.update_placement(table.replicas["a"], pb.Welcome(read_weight=1))

@@ -39,6 +39,7 @@ KINDS = {
     "read_barrier": "read_point",
     "report_loads": "warm_list",
     "get_warm_list": "warm_list",
+    "ping": "ping",
     "read_transactions": "transactions",
     "size": "size",
     "blob_chunk": "blob_stored",

@@ -1,0 +1,85 @@
+"""Decides when a client tries to reach a replica through a relay, and when it goes back. There is no I/O here."""
+
+from __future__ import annotations
+
+import math
+
+from raftstorage.proto.transport.relay import Route
+
+from .balancer import Replica, ReplicaTable
+from .retry import Call
+
+#: How long a direct connection has to succeed before relays are tried. When a node crashes, the other nodes thus
+#: hold their election before all clients ask them for a relay.
+RELAY_AFTER_SECONDS = 1.0
+#: The pause between searches for a relay doubles within these bounds. For the leader, it stays at the minimum.
+MIN_SEARCH_PAUSE_SECONDS, MAX_SEARCH_PAUSE_SECONDS = 1.0, 30.0
+#: The first pause before a relayed connection tries the direct path again. It doubles up to the same maximum.
+RETURN_AFTER_SECONDS = 4.0
+#: The number of relays that one search tries.
+MAX_RELAYS_PER_SEARCH = 4
+
+
+def list_routes(table: ReplicaTable, replica: Replica) -> list[Route]:
+    """Return the routes to `replica` through the nodes that are directly connected, responsive nodes first."""
+    node_id = next((key for key, address in table.members.items() if address == replica.address), replica.node_id)
+    if not (address := table.members.get(node_id)):
+        return []
+    relays = [each for each in table.connected() if each is not replica and each.can_relay and not each.relay]
+    relays.sort(key=lambda each: (each.suspect, each.in_other_zone, each.virtual_reads))
+    return [Route(each.address, node_id, address) for each in relays[:MAX_RELAYS_PER_SEARCH]]
+
+
+class SearchSchedule:
+    """When to search next for another path to one replica."""
+
+    def __init__(self) -> None:
+        self._since = 0.0
+        self._pause = MIN_SEARCH_PAUSE_SECONDS
+
+    def restart(self, now: float, pause: float) -> None:
+        """Make the next search due after `pause` seconds."""
+        self._since, self._pause = now, pause
+
+    def record_search(self, now: float) -> None:
+        self.restart(now, min(max(2 * self._pause, MIN_SEARCH_PAUSE_SECONDS), MAX_SEARCH_PAUSE_SECONDS))
+
+    def is_due(self, now: float, *, is_urgent: bool) -> bool:
+        return now - self._since >= (min(self._pause, MIN_SEARCH_PAUSE_SECONDS) if is_urgent else self._pause)
+
+
+class SessionHolds:
+    """Tracks what a node holds for a session and releases when the session ends: locks, reservations and uploads.
+
+    A working connection is replaced only while the node holds nothing, so that no lease ends early.
+    """
+
+    def __init__(self, lease_seconds: float) -> None:
+        self._lease_seconds = lease_seconds
+        self._expiry: dict[bytes, float] = {}  # by transaction id or reservation id, or the kind of the hold
+
+    def record(self, call: Call, now: float) -> None:
+        """Record a request that is being sent."""
+        message = call.message
+        match call.kind:
+            case "vote":
+                self.renew(message.transaction_id, now)
+            case "reserve":
+                self.renew(message.id, now + message.wait_ms / 1000)
+            case "blob_chunk":
+                self.renew(b"upload", now)
+            case "hold_writers":
+                self._expiry[b"writers"] = -math.inf if message.release else math.inf
+            case "finish" | "commit" | "abort":
+                self._expiry.pop(message.transaction_id, None)
+                self._expiry.pop(b"upload", None)
+            case "release":
+                self._expiry.pop(message.id, None)
+
+    def renew(self, key: bytes, now: float) -> None:
+        """Record that the lease of `key` starts at `now`."""
+        self._expiry[key] = now + self._lease_seconds
+
+    def is_empty(self, now: float) -> bool:
+        self._expiry = {key: until for key, until in self._expiry.items() if until > now}
+        return not self._expiry

@@ -1,0 +1,137 @@
+"""In-process nodes that always reach each other, while a test controls how clients and commands reach them."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from raftstorage.ops.local import free_ports
+from raftstorage.proto.transport import dialing
+
+from tests.support.in_process import Nodes
+
+#: The NAT table of the network that the current task is in: the real port behind each advertised port.
+_NAT: ContextVar[dict[int, int] | None] = ContextVar("nat", default=None)
+
+
+class Gate:
+    """A TCP proxy on loopback. `choose_port` returns the target of each new connection.
+
+    `mode` is "open", "refused" (connections are closed), "silent" (all data is lost), or "mtu" (a connection loses
+    everything from its first large piece of data on, in that direction).
+    """
+
+    MAX_PIECE_BYTES = 4000
+
+    def __init__(self, port: int, choose_port: Callable[[], int]) -> None:
+        self.address = f"127.0.0.1:{port}"
+        self.mode = "open"
+        self._port = port
+        self._choose_port = choose_port
+        self._generation = 0
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    async def start(self) -> None:
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self._port)
+
+    async def stop(self) -> None:
+        self._server.close()
+        await self.set_mode("refused")
+
+    async def set_mode(self, mode: str) -> None:
+        """Set the mode. "forget" loses the data of the existing connections only."""
+        self.mode = "open" if mode == "forget" else mode
+        self._generation += mode in ("forget", "silent")
+        if mode == "refused":
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._tasks.add(task := asyncio.current_task())
+        generation = -1 if self.mode == "silent" else self._generation
+        with closing(writer), suppress(OSError, asyncio.CancelledError):
+            if self.mode != "refused":
+                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._choose_port())
+                with closing(far_writer):
+                    await asyncio.gather(
+                        self._copy(reader, far_writer, generation), self._copy(far_reader, writer, generation)
+                    )
+        self._tasks.discard(task)
+
+    async def _copy(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, generation: int) -> None:
+        while data := await source.read(1 << 16):
+            if self.mode == "mtu" and len(data) > self.MAX_PIECE_BYTES:
+                generation = -1
+            if generation == self._generation:
+                target.write(data)
+                await target.drain()
+        if generation == self._generation:
+            target.close()
+
+
+class GatedNodes(Nodes):
+    """Three nodes, each of which advertises the address of a gate. Only clients and commands pass the gates."""
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        self.ports: dict[int, int] = {}
+        self.gates: dict[int, Gate] = {}
+        self._nat: dict[int, int] = {}
+        self._entrances: list[Gate] = []
+        super().__init__(directory, **options)
+
+    def start(self, number: int, **changes: Any) -> None:
+        if not self.ports:
+            advertised = {key: int(address.rpartition(":")[2]) for key, address in self.members.items()}
+            for key, port in advertised.items():
+                self.gates[key] = self._open_gate(port, lambda key=key: self.ports[key])
+            self.ports = dict(zip(self.members, free_ports(len(self.members)), strict=True))
+            self._nat |= {port: self.ports[key] for key, port in advertised.items()}
+        inside = _NAT.set(self._nat)  # inherited by the node's tasks
+        try:
+            super().start(number, listen=f"127.0.0.1:{self.ports[number]}", **changes)
+        finally:
+            _NAT.reset(inside)
+
+    def _open_gate(self, port: int, choose_port: Callable[[], int]) -> Gate:
+        self._entrances.append(gate := Gate(port, choose_port))
+        self.run(gate.start())
+        return gate
+
+    def open_entrance(self, *numbers: int) -> Gate:
+        """Return a tunnel to one node, or a round-robin load balancer over several nodes."""
+        return self._open_gate(free_ports(1)[0], itertools.cycle(self.ports[each] for each in numbers).__next__)
+
+    def set_mode(self, mode: str, *numbers: int) -> None:
+        """Set the mode of these nodes' gates, or of all nodes' gates."""
+        for number in numbers or self.gates:
+            self.run(self.gates[number].set_mode(mode))
+
+    def followers(self) -> list[int]:
+        leader = self.wait_for_leader()
+        return [number for number in self.nodes if number != leader]
+
+    def close(self) -> None:
+        for gate in self._entrances:
+            self.run(gate.stop())
+        super().close()
+
+
+@contextmanager
+def start_gated_nodes(directory: Path, **options: Any) -> Iterator[GatedNodes]:
+    """Start the nodes. Their side of the network is a mock, which translates the advertised ports."""
+    dial_first = dialing.dial_first
+
+    def translate(candidates: Callable[[], list[tuple[str, int]]], failures: dict[Any, OSError]) -> Any:
+        nat = _NAT.get() or {}
+        return dial_first(lambda: [(host, nat.get(port, port)) for host, port in candidates()], failures)
+
+    with mock.patch.object(dialing, "dial_first", translate), closing(GatedNodes(directory, **options)) as nodes:
+        nodes.wait_for_features()
+        yield nodes
