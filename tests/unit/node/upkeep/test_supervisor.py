@@ -127,6 +127,24 @@ def test_all_real_jobs_succeed(site, tmp_path):
     assert sample("raftstorage_upkeep_next_run_timestamp_seconds", {"task": "pack"}) > time.time()
 
 
+@pytest.mark.parametrize("has_passed", [False, True])
+def test_a_continuous_job_is_heavy_until_its_first_pass(site, has_passed):
+    program = MOCK_JOB if has_passed else "import signal; signal.pause()"
+    site.monkeypatch.setattr(runner, "COMMAND", (sys.executable, "-Sc", program))
+    site.start(mock_jobs=False, backup="/secret")
+    site.wait_for(lambda: "backup" in site.processes and site.jobs("has_passed").get("backup") is has_passed)
+    assert site.leader._supervisor.is_job_heavy() is not has_passed
+
+
+def test_a_periodic_job_is_heavy_while_it_runs(site):
+    site.monkeypatch.setattr(runner, "COMMAND", (sys.executable, "-Sc", "import signal; signal.pause()"))
+    site.start(mock_jobs=False, pack_days="7")
+    site.wait_for(lambda: "pack" in site.jobs("state"))
+    assert not site.leader._supervisor.is_job_heavy()
+    site.make_heavy_jobs_due()
+    site.wait_for(site.leader._supervisor.is_job_heavy)
+
+
 def test_the_schedule_and_the_settings_survive_leader_changes_and_restarts(site):
     site.start(3, backup="/secret", pack_days="7")
     site.wait_for(lambda: site.jobs("last_success").get("backup"))
