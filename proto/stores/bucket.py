@@ -31,7 +31,7 @@ from .interface import (
     Unavailable,
     Writer,
 )
-from .settings import find_bucket_region, read_overrides, to_obstore_config
+from .settings import find_bucket_region, hiding_rivals, read_overrides, to_obstore_config
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -43,6 +43,8 @@ PART_BYTES, MAX_CONCURRENT_PARTS, MAX_PARTS = 8 << 20, 3, 9_000
 #: Request timeout in seconds, total retry timeout in seconds, and maximum retries. The first request uses shorter
 #: limits because a user is waiting for it.
 RETRY_POLICY, FIRST_RETRY_POLICY = (120, 300, 12), (15, 15, 3)
+#: Attempts of a conditional PUT that S3 rejects with status 409, and the step by which the pause grows.
+MAX_CONFLICT_ATTEMPTS, CONFLICT_BACKOFF_SECONDS = 4, 0.1
 #: Attempts to fetch a page of a listing if the response is interrupted.
 MAX_LIST_ATTEMPTS = 10
 #: Stores need not list in order, so a listing is normally read completely and sorted. A listing with more entries
@@ -111,10 +113,7 @@ class BucketStore:
             raise self.purpose.error(f"invalid {self.purpose.noun} location {url}: use a directory, or {known}")
         self.name = f"{scheme}://{'/'.join(names)}"
         self._no_credentials_message = f"no credentials found: set {_CREDENTIAL_HINTS[scheme]}"
-        try:
-            overrides = read_overrides(scheme, self.variable_prefix)
-        except ValueError as error:
-            raise self.purpose.error(f"{self.name}: {error}") from None
+        self._overrides = overrides = read_overrides(scheme, self.variable_prefix)
         variables = os.environ | overrides
         is_metadata_disabled = variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
         if scheme == "s3" and is_metadata_disabled and not any(map(variables.get, _CREDENTIAL_VARIABLES)):
@@ -144,12 +143,13 @@ class BucketStore:
         retry_policy = self._retry_policy
 
         def store(seconds: float, most: float, tries: int) -> Any:
-            return from_url(
-                self._url,
-                client_options={"timeout": timedelta(seconds=seconds), "allow_http": self._allows_http},
-                retry_config={"max_retries": tries, "retry_timeout": timedelta(seconds=most)},
-                **self._config,
-            )
+            with hiding_rivals(self._overrides):
+                return from_url(
+                    self._url,
+                    client_options={"timeout": timedelta(seconds=seconds), "allow_http": self._allows_http},
+                    retry_config={"max_retries": tries, "retry_timeout": timedelta(seconds=most)},
+                    **self._config,
+                )
 
         try:
             self._store = store(*(retry_policy or FIRST_RETRY_POLICY))
@@ -243,12 +243,25 @@ class BucketStore:
             )
 
     def _put_if_absent(self, store: Any, name: str, data: bytes) -> None:
+        for attempt in range(MAX_CONFLICT_ATTEMPTS):
+            time.sleep(attempt * CONFLICT_BACKOFF_SECONDS)
+            if self._try_put_if_absent(store, name, data):
+                return
+        raise self.purpose.unavailable(f"{self.name}/{name}: the store keeps reporting a conflicting request")
+
+    def _try_put_if_absent(self, store: Any, name: str, data: bytes) -> bool:
+        """Create a file. Returns False if the request conflicted with a concurrent one, and can be repeated."""
+        exceptions = self._obstore.exceptions
         with self._errors(name):
             try:
                 _call(self._obstore.put, store, name, data, mode="create")
-            except self._obstore.exceptions.AlreadyExistsError:
+                return True
+            except (exceptions.AlreadyExistsError, exceptions.PreconditionError) as error:
+                # obstore reports every 409 as AlreadyExistsError, and Azure's 412 as PreconditionError.
+                if _status(str(error)) == HTTPStatus.CONFLICT and self.stat(name) is None:
+                    return False
                 raise self.purpose.exists(f"{self.name}/{name} already exists") from None
-            except self._obstore.exceptions.BaseError as error:
+            except exceptions.BaseError as error:
                 text = str(error)
                 unsupported = _status(text) == HTTPStatus.NOT_IMPLEMENTED or "NotImplemented<" in text
                 if "checksum" in text.lower() or not (unsupported or "if-none-match" in text.lower()):
@@ -340,17 +353,22 @@ class BucketStore:
         directory = prefix.rpartition("/")[0]
         limit = MAX_BUFFERED_FILES if directory else MAX_BUFFERED_TOP_LEVEL_FILES
 
-        def read_start() -> tuple[list[File], Iterator[File]]:
-            listing = self._list(directory)
+        def read_start(offset: str | None = None) -> tuple[list[File], Iterator[File]]:
+            listing = self._list(directory, offset)
             return list(islice(listing, limit)), listing
 
         with self._errors(directory):
             found, rest = _retry_listing(read_start)
             if len(found) == limit:
                 is_sorted = all(first.name < second.name for first, second in pairwise(found))
-                if is_sorted and found[-1].name.startswith(prefix):
-                    yield from (file for file in found if file.name.startswith(prefix))
-                    yield from self._stream_sorted(rest, prefix, found[-1].name)
+                if is_sorted and found[-1].name < prefix:  # skip the files before the prefix
+                    found, rest = _retry_listing(lambda: read_start(prefix[:-1]))
+                    is_sorted = all(first.name < second.name for first, second in pairwise(found))
+                # Without a match, the store may order the names differently, such as regardless of their case.
+                if is_sorted and (matches := [file for file in found if file.name.startswith(prefix)]):
+                    yield from matches
+                    if matches[-1] == found[-1]:
+                        yield from self._stream_sorted(rest, prefix, found[-1].name)
                     return
                 if directory:
                     found = _retry_listing(lambda: list(self._list(directory)))

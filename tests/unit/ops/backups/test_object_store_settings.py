@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import nullcontext
 from io import BytesIO
 from types import SimpleNamespace
 
@@ -10,7 +12,7 @@ import pytest
 from raftstorage.client.backup.locations import open_store
 from raftstorage.ops.tier import repair
 from raftstorage.proto.stores.directory import DirectoryStore
-from raftstorage.proto.stores.interface import Archived, Refused, StoreError, Unavailable
+from raftstorage.proto.stores.interface import Archived, Exists, Refused, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
 
 from tests.unit.ops.backups.object_store import Fault
@@ -36,9 +38,67 @@ def test_prefixed_variables_apply_only_to_backups(bucket, s3, monkeypatch):
     backup, blobs = s3.requests
     assert "=other/" in backup.headers["authorization"] and backup.path.startswith("/elsewhere/")
     assert "=key/" in blobs.headers["authorization"] and blobs.path.startswith("/bucket-")
+
+
+@pytest.mark.parametrize("own", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
+@pytest.mark.parametrize("rival", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])
+def test_the_endpoint_region_and_keys_of_a_backup_take_precedence(bucket, s3, monkeypatch, own, rival):
+    monkeypatch.setenv(rival, s3.url)
     monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
-    with pytest.raises(StoreError, match="belongs to other keys"):
-        open_store(bucket)
+    prefixed = {own: f"{s3.url}/own", "AWS_DEFAULT_REGION": "eu-west-1", "AWS_ACCESS_KEY_ID": "other"}
+    for name, value in (prefixed | {"AWS_CREDENTIAL_EXPIRATION": "2100-01-01"}).items():
+        monkeypatch.setenv(f"RAFTSTORAGE_BACKUP_{name}", value)
+    open_store(bucket).stat("file")
+    open_blob_store(bucket).stat("file")
+    backup, blobs = s3.requests
+    assert backup.path.startswith("/own/") and blobs.path.startswith("/bucket-")
+    assert re.search("=other/.*/eu-west-1/", backup.headers["authorization"])
+    assert re.search("=key/.*/us-east-1/", blobs.headers["authorization"])
+    assert [each.headers.get("x-amz-security-token") for each in s3.requests] == [None, "token"]
+
+
+def test_a_backup_with_a_web_identity_does_not_use_the_keys_of_the_blob_store(bucket, s3, monkeypatch, tmp_path):
+    for name, value in {
+        "AWS_ROLE_ARN": "arn:aws:iam::000000000000:role/backup",
+        "AWS_WEB_IDENTITY_TOKEN_FILE": str(tmp_path / "missing-token"),
+        "AWS_ENDPOINT_URL_STS": s3.url,
+    }.items():
+        monkeypatch.setenv(name if "STS" in name else f"RAFTSTORAGE_BACKUP_{name}", value)
+    monkeypatch.setenv("AWS_METADATA_ENDPOINT", s3.url)
+    with pytest.raises(StoreError, match="missing-token"):
+        open_store(bucket).stat("file")
+    assert s3.requests == []
+
+
+def test_a_backup_with_a_signature_does_not_use_the_key_of_the_blob_store(bucket, s3, monkeypatch):
+    for name, value in {"ACCOUNT_NAME": "dummy", "ACCOUNT_KEY": "ZHVtbXk=", "ENDPOINT": f"{s3.url}/dummy"}.items():
+        monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
+    monkeypatch.setenv("RAFTSTORAGE_BACKUP_AZURE_STORAGE_SAS_TOKEN", "sig=dummy")
+    s3.choose_fault = lambda _: Fault(404)
+    open_store("az://container/site").stat("file")
+    open_blob_store("az://container/site").stat("file")
+    assert [("sig=dummy" in each.path, "authorization" in each.headers) for each in s3.requests] == [
+        (True, False),
+        (False, True),
+    ]
+
+
+@pytest.mark.parametrize("conflicts", [1, 100])
+def test_a_conflict_is_not_taken_for_an_existing_file(bucket, s3, conflicts):
+    faults = [Fault(409, "ConditionalRequestConflict")] * conflicts
+    s3.choose_fault = lambda request: faults.pop() if faults and request.method == "PUT" else None
+    store = open_store(bucket)
+    with pytest.raises(Unavailable) if conflicts > 1 else nullcontext():
+        store.create("file", b"data")
+    assert (store.stat("file") is not None) == (conflicts == 1)
+
+
+def test_a_failed_condition_at_azure_means_that_the_file_exists(bucket, s3, monkeypatch):
+    for name, value in {"ACCOUNT_NAME": "dummy", "ACCOUNT_KEY": "ZHVtbXk=", "ENDPOINT": f"{s3.url}/dummy"}.items():
+        monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
+    s3.choose_fault = lambda request: Fault(412, "ConditionNotMet") if request.method == "PUT" else Fault(404)
+    with pytest.raises(Exists):
+        open_store("az://container/site").create("file", b"data")
 
 
 @pytest.mark.parametrize("status", [403, 409, 412, 429, 503])
