@@ -1,4 +1,4 @@
-"""The --key-file option of the commands that read or write backups."""
+"""What the commands that read or write backups share: --key-file, and the exit status after damage."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Annotated, Any, ParamSpec
 
 import typer
+from raftstorage.client.backup.damage import collect_damage
+from raftstorage.ops.errors import CommandError
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 
 P = ParamSpec("P")
@@ -26,14 +28,23 @@ _KeyFileOption = Annotated[
 
 
 def with_key_file(command: Callable[P, None]) -> Callable[P, None]:
-    """Add --key-file to a command function. Put this decorator below `cli_command`."""
+    """Add --key-file to a command function. Put this decorator below `cli_command`.
+
+    A command that has skipped a damaged file of a backup finishes its work, and then exits with status 1.
+    """
 
     @wraps(command)
     def keyed(*args: P.args, **kwargs: P.kwargs) -> None:
         if (key_file := kwargs.pop("key_file", None)) is not None:
             # Use the environment, so that every backup that the command opens gets the key.
             os.environ[BACKUP_KEY_VARIABLE] = str(key_file)
-        command(*args, **kwargs)
+        with collect_damage() as problems:
+            command(*args, **kwargs)
+        if problems:
+            raise CommandError(
+                f"the command has finished, but had to skip a file of the backup: {min(problems)}. "
+                "`raftstorage backup verify` lists all damaged files"
+            )
 
     signature = inspect.signature(command, eval_str=True)
     option = inspect.Parameter("key_file", inspect.Parameter.KEYWORD_ONLY, default=None, annotation=_KeyFileOption)

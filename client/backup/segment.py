@@ -22,7 +22,7 @@ from raftstorage.proto.tids import Z64, tid_to_seconds
 from raftstorage.proto.util.extras import missing_extra_message
 
 from .external_sort import ExternalSorter
-from .stores import BackupError, Store
+from .stores import BackupError, Corrupt, Store, naming_file
 
 try:
     import zstandard
@@ -354,20 +354,30 @@ class Segment:
         self._cache = cache
         self._directory: dict[str, Any] | None = None
 
-    def corruption_error(self, reason: str) -> BackupError:
-        return BackupError(f"{self._store.name}/{self.name} is corrupt: {reason}")
+    def corruption_error(self, reason: str) -> Corrupt:
+        return Corrupt(f"{self._store.name}/{self.name} is corrupt: {reason}", file=self.name)
+
+    def _read(self, start: int, size: int) -> bytes:
+        with naming_file(self.name):
+            return self._store.read(self.name, start, size)
+
+    def _stream(self) -> Iterator[bytes]:
+        with naming_file(self.name):
+            yield from self._store.stream(self.name)
 
     @property
     def directory(self) -> dict[str, Any]:
         if self._directory is None:
             begins = max(0, self._size - TAIL_BYTES)
-            tail = self._store.read(self.name, begins, self._size - begins)
+            tail = self._read(begins, self._size - begins)
             length, mark = _FOOTER.unpack(tail[-_FOOTER.size :]) if len(tail) >= _FOOTER.size else (0, b"")
             if mark != _FOOTER_MAGIC:
                 raise self.corruption_error("it has no segment footer")
             begin = len(tail) - _FOOTER.size - length
+            if length > self._size - _FOOTER.size:
+                raise self.corruption_error("its footer is invalid")
             if begin < 0:
-                whole = self._store.read(self.name, self._size - _FOOTER.size - length, length)
+                whole = self._read(self._size - _FOOTER.size - length, length)
             else:
                 whole = tail[begin : len(tail) - _FOOTER.size]
             self._directory = json.loads(self._decompress(whole))
@@ -388,7 +398,7 @@ class Segment:
         """Return a decompressed frame or index block, using the cache."""
         found = self._cache.get((self.name, at))
         if found is None:
-            found = self._decompress(self._store.read(self.name, at, size))
+            found = self._decompress(self._read(at, size))
             self._cache.put((self.name, at), found)
         return found
 
@@ -419,9 +429,7 @@ class Segment:
     def index_entries(self) -> Iterator[IndexEntry]:
         """Yield the index entries of all revisions, sorted by oid and tid."""
         for _, at, size in self.directory["objects"]:
-            yield from map(
-                IndexEntry._make, _INDEX_ENTRY.iter_unpack(self._decompress(self._store.read(self.name, at, size)))
-            )
+            yield from map(IndexEntry._make, _INDEX_ENTRY.iter_unpack(self._decompress(self._read(at, size))))
 
     def highest_oid(self) -> bytes:
         """Return the highest oid in the segment, or Z64 if it has no records."""
@@ -431,7 +439,7 @@ class Segment:
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the digest and size of each blob, sorted by digest."""
         for _, at, size in self.directory["blobs"]:
-            yield from _BLOB.iter_unpack(self._decompress(self._store.read(self.name, at, size)))
+            yield from _BLOB.iter_unpack(self._decompress(self._read(at, size)))
 
     def load(self, entry: IndexEntry) -> Revision:
         try:
@@ -473,11 +481,7 @@ class Segment:
             if tid > stop:
                 return
             # Cache only the first frames, so that a long scan does not evict blocks that are reused.
-            frame = (
-                self._read_cached(at, size)
-                if tid <= start
-                else self._decompress(self._store.read(self.name, at, size))
-            )
+            frame = self._read_cached(at, size) if tid <= start else self._decompress(self._read(at, size))
             for item in self._parse(frame):
                 if type(item) is TransactionHeader:
                     if item.tid > stop:
@@ -495,7 +499,7 @@ class Segment:
     def check(self) -> None:
         """Read the file and compare its checksum, without decompressing it."""
         total = hashlib.sha256()
-        for data in self._store.stream(self.name):
+        for data in self._stream():
             total.update(data)
         if total.hexdigest() != self._sha256:
             raise self.corruption_error("its checksum does not match the manifest")
@@ -510,7 +514,7 @@ class Segment:
         buffer = bytearray()
         _, begin, size = next(frames, (b"", self._size, 0))
         at = 0  # file offset of the start of the buffer
-        for data in self._store.stream(self.name):
+        for data in self._stream():
             total.update(data)
             buffer += data
             while size and at + len(buffer) >= begin + size:

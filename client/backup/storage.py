@@ -329,6 +329,20 @@ class BackupStorage:
             Each transaction, as an iterable of its records.
         """
         begin, end = start or Z64, min(stop or AFTER_ALL_TIDS, self._point)
+        while True:
+            parts = self._parts
+            try:
+                for transaction in self._read_transactions(begin, end):
+                    yield transaction
+                    begin = next_tid(transaction.tid)
+                return
+            except Missing:
+                with self._lock:
+                    self._reload_manifest()
+                if self._parts == parts:
+                    raise
+
+    def _read_transactions(self, begin: bytes, end: bytes) -> Iterator[Any]:
         for part in self._parts:
             if part.last < begin or part.after >= end:
                 continue

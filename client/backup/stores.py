@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from raftstorage.proto.stores import bucket, directory, interface
 from raftstorage.proto.stores.interface import File as File
 from raftstorage.proto.stores.interface import Store as Store
@@ -11,7 +14,14 @@ from ..zodb import POSException
 
 
 class BackupError(interface.StoreError, POSException.StorageError):
-    """A backup cannot be created, read or restored. The message names the file and the reason."""
+    """A backup cannot be created, read or restored. The message names the file and the reason.
+
+    `file` is the name in the store of the segment or blob that caused the error, or "".
+    """
+
+    def __init__(self, *args: object, file: str = "") -> None:
+        super().__init__(*args)
+        self.file = file
 
 
 class Unavailable(BackupError, interface.Unavailable, TransientError):  # type: ignore[misc]
@@ -35,11 +45,25 @@ class Archived(BackupError, interface.Archived):
 
 
 class Corrupt(BackupError):
-    """An encrypted file fails authentication."""
+    """A file fails its checksum or its authentication, or cannot be decoded."""
 
 
 class KeyMismatch(BackupError):
     """The key is wrong or missing, or a key was given for a plain backup. The files are not corrupt."""
+
+
+#: The errors that prove that a file is lost. Other errors leave its state unknown.
+DAMAGE_ERRORS = (Missing, Corrupt)
+
+
+@contextmanager
+def naming_file(name: str) -> Iterator[None]:
+    """Set `BackupError.file` in the errors of requests for the file `name`."""
+    try:
+        yield
+    except BackupError as error:
+        error.file = name
+        raise
 
 
 _BACKUP = interface.Purpose(

@@ -15,10 +15,11 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.admin.databases import Outcome, list_names, require_whole_cluster
 from raftstorage.ops.backups import single
-from raftstorage.ops.backups.backup_set import BackupSet, Member, is_backup_set
+from raftstorage.ops.backups.backup_set import BackupSet, Member, is_backup_set, protect_intact_points
 from raftstorage.ops.backups.cuts import Cut
 from raftstorage.ops.backups.job import RETRY_SECONDS
 from raftstorage.ops.backups.prune import Retention
+from raftstorage.ops.backups.repair import FileCheck
 from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import ProgressBars
@@ -235,17 +236,34 @@ def prune(backups: BackupSet, keep: Retention, *, dry_run: bool, as_json: bool) 
     if cut is None:
         raise CommandError(f"cannot prune {backups.store.name}: no `backup --all` has completed there")
     entries = {each.id: each for each in cut.databases}
+    members, checks = backups.members(), {}
+    for member in members:
+        if member.id in entries:
+            try:
+                checks[member.id] = check = FileCheck(_require_archive(backups, member))
+                check.repair_all()
+                if check.unreadable:
+                    raise BackupError(check.unreadable[0])
+            except BackupError as error:
+                raise CommandError(
+                    f"cannot prune {backups.store.name}: the database {member.name} cannot be checked, and may "
+                    f"need any point in time of the others: {error}"
+                ) from error
+    keep_from = protect_intact_points(each.last_intact_point for each in checks.values() if each.lost)
 
     def prune_member(member: Member) -> Outcome:
         if member.id not in entries:
             return Outcome({}, "not pruned")
         archive = _require_archive(backups, member)
+        if lost := checks[member.id].lost:
+            raise BackupError(
+                f"not pruned: {archive.store.name}/{lost[0]} is missing or corrupt. A backup run repairs what it "
+                "can, and `raftstorage backup verify` lists the rest"
+            )
         if dry_run:
-            return single.describe_preview(backups.preview(cut, entries[member.id], keep))
+            return single.describe_preview(backups.preview(cut, entries[member.id], keep, keep_from))
         with ProgressBars().track_count(f"pruning {member.name}", "segments") as update:
-            backups.prune(cut, entries[member.id], keep, on_progress=update)
+            backups.prune(cut, entries[member.id], keep, keep_from=keep_from, on_progress=update)
         return single.list_points(archive, as_json=as_json)
 
-    return _run_on_members(
-        backups, backups.members(), prune_member, lambda: _check_latest_cut(BackupSet(backups.store))
-    )
+    return _run_on_members(backups, members, prune_member, lambda: _check_latest_cut(BackupSet(backups.store)))

@@ -10,7 +10,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
@@ -67,7 +67,7 @@ class RestorePoint(NamedTuple):
 
 def is_backup_set(store: Store) -> bool:
     """Return whether `backup --all` has written to this location."""
-    return any(name == DATABASES or name.startswith(CUT) for name in store.names())
+    return any(store.files(CUT)) or any(open_subdirectory(store, DATABASES).names())
 
 
 def find_enclosing_set(store: Store) -> str | None:
@@ -142,10 +142,11 @@ class BackupSet:
             found.append(Member(database_id, name or database_id or DEFAULT_DATABASE, is_dropped))
         return sorted(found, key=lambda each: (each.is_dropped, bool(each.id), each.name))
 
-    def find(self, name: str) -> Archive:
+    def find(self, name: str, at: str = "") -> Archive:
         """Return the backup of the database with this name or id. An existing database precedes a dropped one.
 
-        Raises ValueError if there is no such database, or if the name is ambiguous.
+        Raises ValueError if there is no such database, or if the name is ambiguous. For the time `at`, see
+        `require_same_timeline`.
         """
         if name == DEFAULT_DATABASE:
             return self.checked_archive("")
@@ -158,6 +159,8 @@ class BackupSet:
         if len(named) > 1:
             ids = ", ".join(each.id for each in named)
             raise ValueError(f"several databases in {self.store.name} were named {name!r}: give an id ({ids})")
+        if at:
+            self.require_same_timeline(named[0].id, parse_point(at)[0])
         return self.checked_archive(named[0].id)
 
     def find_database(self, cluster: Cluster) -> Archive | None:
@@ -199,6 +202,7 @@ class BackupSet:
             archive = self.checked_archive(entry.id)
             if not archive.manifest.number:
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
+            self.require_same_timeline(entry.id, requested, entry)
             point = self.stored_point(entry, requested)
             if point is None:
                 reason = f"a pack or prune has removed that point in time from the database {entry.name}"
@@ -216,6 +220,21 @@ class BackupSet:
         for database_id in cut.names.keys() - {each.id for each in self._available_entries(cut, latest)}:
             log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
         return found
+
+    def require_same_timeline(self, database_id: str, requested: bytes, entry: CutEntry | None = None) -> None:
+        """Raise NoSuchMoment if a database's backup was started again after the time `requested`.
+
+        After a rollback, the new backup has another history for that time. `entry` is from the cut to restore.
+        """
+        archive = self.checked_archive(database_id)
+        latest = self._latest_entries.get(database_id)
+        if latest and (requested < latest.since or not (entry or latest).is_in_backup(archive.manifest.backup)):
+            later = f"Choose a time from {format_tid_time(latest.since)} on. " if requested < latest.since else ""
+            raise NoSuchMoment(
+                f"cannot restore the database {latest.name} to {format_tid_time(requested)}: its backup was "
+                f"started again later, and may have another history for that time. {later}For earlier times, "
+                f"restore the directory that was moved away, or {archive.store.name}, on its own"
+            )
 
     def describe_omissions(self, restored: Sequence[RestorePoint], at: str | None) -> list[str]:
         """Describe the saved transactions up to the time `at` that `restored`, a result of `resolve`, leaves out.
@@ -275,6 +294,7 @@ class BackupSet:
     def common_ranges(self) -> Ranges:
         """Return the points in time that `resolve` accepts without the risk of a split, up to the latest cut."""
         cuts = list(self.cuts.read_all())
+        since = {each.id: each.since for cut in reversed(cuts) for each in cut.databases}
         stored: dict[str, Ranges] = {}
         found: Ranges = []
         firsts = [each.first for cut in cuts for each in cut.databases if each.last != Z64]
@@ -285,7 +305,9 @@ class BackupSet:
             for entry in self._available_entries(cut, cuts[0]):
                 if entry.id not in stored:
                     stored[entry.id] = _stored_ranges(self.archive(entry.id))
-                accepted.append(_accepted_ranges(entry, stored[entry.id]))
+                backup = self.archive(entry.id).manifest.backup
+                same_timeline = [(since[entry.id], MAX_TID)] if entry.is_in_backup(backup) else []
+                accepted += [_accepted_ranges(entry, stored[entry.id]), same_timeline]
             found += reduce(_intersect, accepted, [(begin, end)])
             begin = max(begin, next_tid(end))
         return _merge(found) if firsts else []
@@ -305,6 +327,7 @@ class BackupSet:
         now: float | None = None,
         *,
         after_run: bool = False,
+        keep_from: bytes = MAX_TID,
         on_progress: Callable[[int, int], object] = lambda *_: None,
     ) -> None:
         """Prune one database of the latest cut. See `prune.prune` for the arguments.
@@ -313,13 +336,21 @@ class BackupSet:
         the same points in time.
         """
         now = min(time.time() if now is None else now, cut.time)
-        archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after)
+        archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after, keep_from)
         prune(archive, keep, now, after_run=after_run, keep_from=keep_from, on_progress=on_progress)
 
-    def preview(self, cut: Cut, entry: CutEntry, keep: Retention) -> Preview:
+    def preview(self, cut: Cut, entry: CutEntry, keep: Retention, keep_from: bytes = MAX_TID) -> Preview:
         """Work out what `prune` would do, without changing the backup."""
-        keep_from = min(entry.last, cut.split_after)
+        keep_from = min(entry.last, cut.split_after, keep_from)
         return preview(self.archive(entry.id), keep, min(time.time(), cut.time), keep_from=keep_from)
+
+
+def protect_intact_points(last_intact_points: Iterable[bytes]) -> bytes:
+    """Return the `keep_from` with which a prune leaves damaged databases their last common point in time.
+
+    A database with nothing left to restore has no such point.
+    """
+    return min((tid for tid in last_intact_points if tid != Z64), default=MAX_TID)
 
 
 def _report_split(cut: Cut, *, is_accepted: bool) -> None:

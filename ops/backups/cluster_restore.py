@@ -42,12 +42,13 @@ def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> b
     Raises BackupError unless `target` is empty, or holds the beginning of the same restore.
     """
     before = read_position(target)
-    last = _find_position(source, target)
+    last = source.archive.read_despite_merges(source.point, partial(_find_position, source, target))
     begin_filling(target)
     with track(source) as on_progress:
         restore_transactions(source.archive, source.point, target, on_progress, last)
     last = find_last_restored(source.archive, source.point, target)
-    if may_have_collected(target, before) and not _has_earlier_records(source, target, last):
+    is_complete = partial(_has_earlier_records, source, target, last)
+    if may_have_collected(target, before) and not source.archive.read_despite_merges(source.point, is_complete):
         raise BackupError(
             f"the restore into {target.location} is incomplete: a pack has removed objects while it ran. Restore "
             "into an empty database, and do not pack it until the restore is complete"

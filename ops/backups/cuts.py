@@ -8,32 +8,35 @@ therefore record up to which time all databases had caught up. A database whose 
 also lack transactions: see `CutEntry.is_partial`.
 
 Cuts are numbered, immutable files next to the default database's manifests. A cut is deleted once a later cut has
-the same databases, so the cuts that remain also record when databases were created, renamed and dropped.
+the same databases and backups, so the cuts that remain also record when databases were created, renamed and
+dropped. Each cut names the previous such cut, so that readers skip the obsolete cuts of a store that keeps them.
 """
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import count, islice
 from typing import NamedTuple
 
+from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import (
-    CLEANUP_INTERVAL_SECONDS,
     FORMAT,
     FUTURE_TOLERANCE_SECONDS,
     MAX_MANIFEST_NUMBER,
-    MIN_RETAINED_MANIFESTS,
+    Archive,
     CorruptManifest,
     encode_checksummed,
     read_checksummed,
+    try_create,
 )
-from raftstorage.client.backup.stores import Exists, File, Missing, Store
-from raftstorage.proto.tids import MAX_TID, timestamp_tid
+from raftstorage.client.backup.stores import File, Missing, Store
+from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, MIN_RETAINED_MANIFESTS, delete_files
+from raftstorage.proto.tids import MAX_TID, Z64, timestamp_tid
 
-log = logging.getLogger(__name__)
-
+#: Limits the requests of one cleanup, because each cut is read before it is deleted.
+MAX_DELETED_CUTS = 1000
 CUT = "CUT-"
 _CUT = re.compile(rf"{CUT}(\d{{12}})\.json")
 
@@ -49,6 +52,8 @@ class CutEntry(NamedTuple):
         backup: The id of the database's backup. Empty if an older release wrote the cut.
         is_partial: The database had transactions after `last`, which its site role or an unfinished copy kept
             out of the backup.
+        since: If the backup was started again, the time, as a tid, until which the database may have had a history
+            that only the earlier backup has. Otherwise Z64.
     """
 
     id: str
@@ -57,6 +62,7 @@ class CutEntry(NamedTuple):
     first: bytes
     backup: str = ""
     is_partial: bool = False
+    since: bytes = Z64
 
     def is_in_backup(self, backup: str) -> bool:
         """Return whether the entry describes the backup with this id, as far as the cut records that."""
@@ -73,12 +79,15 @@ class Cut:
         split_after: A transaction after this tid may have been replicated to only some of the databases that it
             changed. MAX_TID if no transaction can be split.
         number: The number of the cut's file, or 0 before it is published.
+        previous: The number of the latest earlier cut with other `members`, or 0 if there is none. None if an
+            older release wrote this cut.
     """
 
     time: float
     databases: Sequence[CutEntry]
     split_after: bytes = MAX_TID
     number: int = 0
+    previous: int | None = None
 
     @property
     def consistent_until(self) -> bytes:
@@ -106,6 +115,11 @@ class Cut:
         """The name of each database, by its id."""
         return {each.id: each.name for each in self.databases}
 
+    @property
+    def members(self) -> set[tuple[str, str, str]]:
+        """The id, name and backup of each database. A later cut with the same members makes this one obsolete."""
+        return {(each.id, each.name, each.backup) for each in self.databases}
+
 
 class CutFiles:
     """Reads, publishes and deletes the cuts in a store. All methods can raise BackupError."""
@@ -120,21 +134,29 @@ class CutFiles:
                 yield MAX_MANIFEST_NUMBER - int(found[1]), file
 
     def read_all(self, *, skip_corrupt: bool = False) -> Iterator[Cut]:
-        """Yield the cuts, newest first.
+        """Yield the recent cuts, and the older cuts that are not obsolete, newest first.
 
         A corrupt latest cut is an error unless `skip_corrupt` is set, because a restore would silently get an
-        older state. Other corrupt cuts are skipped with a warning.
+        older state. Other corrupt cuts are skipped with `report_damage`.
         """
-        for number, _ in self._files():
+        listed = (number for number, _ in self._files())
+        number = next(listed, 0)
+        for position in count(1):
+            if not number:
+                return
+            previous = None
             try:
-                yield self._read(number)
+                yield (cut := self._read(number))
+                previous, skip_corrupt = cut.previous, True
             except Missing:  # deleted since the listing
-                continue
+                pass
             except CorruptManifest as error:
                 if not skip_corrupt:
                     raise
-                log.warning("warning: %s", error)
-            skip_corrupt = True
+                report_damage(error, "skipping a cut")
+            if previous is None or position < MIN_RETAINED_MANIFESTS:
+                previous = next((each for each in listed if each < number), 0)
+            number = previous
 
     def _read(self, number: int) -> Cut:
         name = _cut_name(number)
@@ -149,39 +171,65 @@ class CutFiles:
                 bytes.fromhex(each["first"]),
                 each.get("backup", ""),
                 each.get("is_partial", False),
+                bytes.fromhex(each.get("since", Z64.hex())),
             )
             for each in fields["databases"]
         ]
-        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number)
+        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number, fields.get("previous"))
 
     def publish(self, cut: Cut) -> Cut:
         """Make `cut` the latest cut, unless a concurrent run has published a later one. Returns the latest cut."""
-        entries = [each._asdict() | {"last": each.last.hex(), "first": each.first.hex()} for each in cut.databases]
-        fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
         while True:
             number = next((number for number, _ in self._files()), 0) + 1
             latest = next(self.read_all(skip_corrupt=True), None)
             if latest and _is_ahead(latest, cut):
                 return latest
-            try:
-                self._store.create(_cut_name(number), encode_checksummed(fields | {"number": number}))
-            except Exists:
-                continue
-            return replace(cut, number=number)
+            new = replace(_link(latest, cut) if latest else replace(cut, previous=0), number=number)
+            if try_create(self._store, _cut_name(number), _encode(new)):
+                return new
 
-    def clean_up(self) -> None:
-        """Delete each cut whose successor has the same databases. Recent cuts stay, for readers and copies."""
-        files = list(self._files())
-        successor = None
-        for number, file in files[MIN_RETAINED_MANIFESTS:]:
-            if file.time < files[0][1].time - CLEANUP_INTERVAL_SECONDS:
+    def clean_up(self, root: Archive) -> None:
+        """Delete each cut whose successor has the same members. `root` is the backup of the default database."""
+        delete_files(root, islice(self._find_obsolete(), MAX_DELETED_CUTS))
+
+    def _find_obsolete(self) -> Iterator[File]:
+        """Yield the obsolete cuts, newest first. Recent cuts stay, for readers and copies."""
+        latest_time, successor = 0.0, None
+        for position, (number, file) in enumerate(self._files()):
+            latest_time = latest_time or file.time
+            if position >= MIN_RETAINED_MANIFESTS and file.time < latest_time - CLEANUP_INTERVAL_SECONDS:
                 try:
-                    names = self._read(number).names
-                except (Missing, CorruptManifest):
+                    members = self._read(number).members
+                except Missing:
                     continue
-                if names == successor:
-                    self._store.remove(file.name)
-                successor = names
+                except CorruptManifest as error:
+                    report_damage(error, "skipping a cut")
+                    continue
+                if members == successor:
+                    yield file
+                successor = members
+
+
+def _link(latest: Cut, cut: Cut) -> Cut:
+    """Return `cut` with the fields that follow from its predecessor `latest`."""
+    earlier, entries = {each.id: each for each in latest.databases}, []
+    for entry in cut.databases:
+        old = earlier.get(entry.id, entry)
+        since = old.since
+        if old.last != Z64 and not old.is_in_backup(entry.backup):
+            since = entry.last if entry.last > latest.end else max(timestamp_tid(cut.time), latest.end)
+        entries.append(entry._replace(since=since))
+    is_same = latest.previous is not None and latest.members == cut.members
+    return replace(cut, databases=entries, previous=latest.previous if is_same else latest.number)
+
+
+def _encode(cut: Cut) -> bytes:
+    entries = [
+        {name: value.hex() if isinstance(value, bytes) else value for name, value in each._asdict().items()}
+        for each in cut.databases
+    ]
+    fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
+    return encode_checksummed(fields | {"number": cut.number, "previous": cut.previous})
 
 
 def _is_ahead(published: Cut, cut: Cut) -> bool:

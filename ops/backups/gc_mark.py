@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import logging
-
+from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.gc_marker import is_marked_root
 from raftstorage.proto.tids import MAX_TID, Z64
-
-log = logging.getLogger(__name__)
 
 
 def has_backup_mark(archive: Archive) -> bool:
@@ -27,6 +24,6 @@ def has_backup_mark(archive: Archive) -> bool:
         except Unavailable:
             raise
         except BackupError as error:  # a restore to an earlier time may not need this segment
-            log.warning("cannot read the keep-garbage mark, so it is assumed to be set: %s", error)
+            report_damage(error, "cannot read the keep-garbage mark, so it is assumed to be set")
             return True
     return False

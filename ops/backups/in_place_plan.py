@@ -15,7 +15,7 @@ from typing import IO
 
 from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.segment import BlobInfo, IndexEntry, Revision
-from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.blobs import SmallUpload
 from raftstorage.client.cluster.joint import Participant
@@ -99,6 +99,7 @@ class RestorePlan:
         self.classes: Counter[str] = Counter()
         self.is_referenced = gc_marker.is_or_was_marked(target) or has_backup_mark(source.archive)
         self._chain = source.archive.manifest.restore_chain(source.point)
+        self._has_new_chain = False
         self._pack_version = b""
         self._settled = _OidSet()  # objects whose later changes do not affect the plan
         self._parts = SpooledParts()
@@ -220,8 +221,27 @@ class RestorePlan:
 
     # ---- reading the backup --------------------------------------------------------------------------
 
+    def _use_new_chain(self, error: BackupError) -> None:
+        """Switch to the segments with which a running backup has replaced the chain, or raise `error`."""
+        _, archive, point = self.source
+        if not archive.was_replaced(self._chain, point):
+            raise error
+        self._chain, self._has_new_chain = archive.manifest.restore_chain(point), True
+
     def _saved_objects(self) -> Iterator[IndexEntry]:
         """Yield the revision of each object that existed at the point in time, in oid order."""
+        last = b""
+        while True:
+            try:
+                for entry in self._read_saved_objects():
+                    if entry.oid > last:
+                        last = entry.oid
+                        yield entry
+                return
+            except DAMAGE_ERRORS as error:
+                self._use_new_chain(error)
+
+    def _read_saved_objects(self) -> Iterator[IndexEntry]:
         _, archive, point = self.source
         slices = [Slice.of(part) for part in self._chain]
         collected = collected_objects(archive, slices, point, includes_final_packs=False)
@@ -237,14 +257,27 @@ class RestorePlan:
 
     def _find_in_backup(self, oid: bytes) -> IndexEntry | None:
         _, archive, point = self.source
-        found = (archive.segment(part).find(oid, next_tid(point)) for part in reversed(self._chain))
-        return next(filter(None, found), None)
+        while True:
+            try:
+                found = (archive.segment(part).find(oid, next_tid(point)) for part in reversed(self._chain))
+                return next(filter(None, found), None)
+            except DAMAGE_ERRORS as error:
+                self._use_new_chain(error)
 
     def _load(self, candidate: bytes) -> tuple[bytes, Revision, bytes]:
         """Return a candidate's tid, its revision, and the digest of the current record."""
         tid, frame, size, offset, oid, digest = _CANDIDATE.unpack(candidate)
-        segment = self.source.archive.segment(next(part for part in self._chain if tid <= part.last))
-        return tid, segment.load(IndexEntry(oid, tid, frame, size, offset, deleted=False)), digest
+        entry: IndexEntry | None = IndexEntry(oid, tid, frame, size, offset, deleted=False)
+        while True:
+            if self._has_new_chain:  # the candidate's offsets may be those of a replaced segment
+                entry = self._find_in_backup(oid)
+            if entry is None or entry.tid != tid:
+                raise BackupError("the backup was pruned during the restore. Nothing was changed. Run it again")
+            try:
+                segment = self.source.archive.segment(next(part for part in self._chain if tid <= part.last))
+                return tid, segment.load(entry), digest
+            except DAMAGE_ERRORS as error:
+                self._use_new_chain(error)
 
     def _add_records(self, candidates: Iterable[bytes]) -> None:
         in_file_order = ExternalSorter(_CANDIDATE.size)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import heapq
 import logging
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -13,8 +12,9 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import BLOBS, GRACE_SECONDS, Archive, Manifest, SegmentInfo, blob_name
-from raftstorage.client.backup.stores import BackupError, File, Missing
+from raftstorage.client.backup.manifest import BLOBS, Archive, Manifest, SegmentInfo, blob_name
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing
+from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, plan_prune
 from raftstorage.ops.supervision import report_error
@@ -29,8 +29,6 @@ log = logging.getLogger(__name__)
 LARGE_BACKUP_BYTES = 256 << 20
 #: Less than a day, so that a nightly run always prunes.
 MIN_PRUNE_INTERVAL_SECONDS = 20 * 3600.0
-
-_BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
 
 
 def period_end_times(keep: Retention, now: datetime) -> Iterator[datetime]:
@@ -66,7 +64,7 @@ class Preview(NamedTuple):
 def preview(archive: Archive, keep: Retention, now: float | None = None, *, keep_from: bytes = MAX_TID) -> Preview:
     """Work out what `prune` would do, without changing the backup."""
     clock = time.time()
-    deleted = list(_obsolete_files(archive, clock))
+    deleted = list(find_obsolete_files(archive, clock, with_blobs=True))
     reference_time = archive.manifest.limit_clock(clock if now is None else now)
     plan = _plan(archive, keep, reference_time, keep_from)
     before = kept = [(first, last) for first, last, _ in archive.spans()]
@@ -116,8 +114,8 @@ def prune(
         on_progress: Called with the number of new segments written so far, and their total.
 
     Raises:
-        BackupError: A retained point in time cannot be restored, or the new segments cannot be written. No point
-            in time was dropped.
+        BackupError: A file is missing or corrupt, or the new segments cannot be written. No point in time was
+            dropped.
     """
     archive.refresh()
     manifest, clock = archive.manifest, time.time()
@@ -127,8 +125,10 @@ def prune(
         if is_large and 0 <= clock - manifest.pruned < MIN_PRUNE_INTERVAL_SECONDS:
             return
     try:
-        archive.delete(_obsolete_files(archive, clock))
+        delete_files(archive, find_obsolete_files(archive, clock, with_blobs=True))
         archive.store.remove_partial_files()
+    except DAMAGE_ERRORS as error:
+        raise _prune_failed(archive, error) from error
     except BackupError as error:
         _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}")
     manifest = archive.manifest
@@ -147,9 +147,8 @@ def prune(
         _check_restorable(archive, replace(manifest, parts=[*plan.kept, *new]), plan)
     except BackupError as error:
         with suppress(BackupError):  # if this fails, a later cleanup deletes the new segments
-            for part in new:
-                archive.store.remove(part.name)
-        raise _prune_failed(archive, plan, error) from error
+            delete_files(archive, [File(part.name, part.size, clock) for part in new], are_own=True)
+        raise _prune_failed(archive, error, plan) from error
 
     def change(latest: Manifest) -> Manifest | None:
         pruned = archive.replace_segments(latest, dropped, new, clock)
@@ -166,7 +165,7 @@ def prune(
         archive.publish(change)
     except BackupError as error:
         if _is_out_of_space(error):
-            raise _prune_failed(archive, plan, error) from error
+            raise _prune_failed(archive, error, plan) from error
         raise
 
 
@@ -219,7 +218,7 @@ def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
         while file.name < name:
             file = next(files, File(name, -1, 0.0))
         if (file.name, file.size) != (name, size):
-            raise BackupError(f"{archive.store.name}/{name} is missing or truncated")
+            raise Missing(f"{archive.store.name}/{name} is missing or truncated", file=name)
     # If the prune has taken longer than the grace period, another run may have deleted its unpublished segments.
     for part in set(pruned.parts) - set(plan.kept):
         if archive.store.stat(part.name) is None:
@@ -234,9 +233,9 @@ def _is_out_of_space(error: BackupError) -> bool:
     return isinstance(error.__cause__, OSError) and error.__cause__.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def _prune_failed(archive: Archive, plan: Plan, error: BackupError) -> BackupError:
-    advice = "`raftstorage backup verify` lists corrupt files. Repair the cause, then prune again"
-    if _is_out_of_space(error):
+def _prune_failed(archive: Archive, error: BackupError, plan: Plan | None = None) -> BackupError:
+    advice = "A backup run repairs what it can, and `raftstorage backup verify` lists the rest. Then prune again"
+    if plan is not None and _is_out_of_space(error):
         steps = (step for step in plan.steps if not step.is_thinned)
         estimate = sum(estimate_thinned_bytes(archive, step.slices, step.point) for step in steps)
         estimate = min(estimate + sum(tail.part.size for tail in plan.tails), _max_bytes(plan))
@@ -245,27 +244,5 @@ def _prune_failed(archive: Archive, plan: Plan, error: BackupError) -> BackupErr
             f"{estimate // 2**20 + 1} MiB of free space (at most {_max_bytes(plan) // 2**20 + 1} MiB). Free that "
             "much, or copy the backup to a larger disk and prune it there"
         )
-    return type(error)(f"cannot prune {archive.store.name}: {error}. No point in time was dropped. {advice}")
-
-
-def _obsolete_files(archive: Archive, now: float) -> Iterator[File]:
-    """Yield the files that nothing has needed for `GRACE_SECONDS`."""
-    yield from archive.obsolete_files(now)
-    # A recent blob may belong to a segment that another run has not published yet.
-    old = (file for file in archive.store.files(BLOBS) if file.time < now - GRACE_SECONDS)
-    needed = map(blob_name, heapq.merge(*(_blob_digests(archive, part) for part in archive.protected_parts(now))))
-    name: str | None = ""
-    for file in old:
-        while name is not None and name < file.name:
-            name = next(needed, None)
-        if name != file.name and _BLOB.fullmatch(file.name):
-            yield file
-
-
-def _blob_digests(archive: Archive, part: SegmentInfo) -> Iterable[bytes]:
-    try:
-        return (digest for digest, _ in archive.segment(part).blobs()) if part.blobs else ()
-    except Missing:
-        if part in archive.manifest.parts:
-            raise
-        return ()
+    message = f"cannot prune {archive.store.name}: {error}. No point in time was dropped. {advice}"
+    return type(error)(message, file=error.file)

@@ -13,6 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
@@ -76,12 +77,24 @@ def restore_transactions(
     after: bytes = Z64,
 ) -> None:
     """Commit the backup's transactions after the tid `after`, up to `point`, to `target`."""
-    source = _Source(archive, archive.manifest.restore_chain(point), point, after)
-    progress = on_progress and (lambda count, done: on_progress(count, done + source.blob_bytes))
+    source = _Source(archive, point, after)
+    earlier = latest = (0, 0)  # the transactions and bytes of the earlier attempts, and of all attempts
+
+    def record_progress(count: int, done: int) -> None:
+        nonlocal latest
+        latest = earlier[0] + count, earlier[1] + done
+        if on_progress is not None:
+            on_progress(latest[0], latest[1] + source.blob_bytes)
+
+    def restore_rest() -> bytes:
+        nonlocal earlier
+        earlier = latest
+        return restore_all(target, source, record_progress, DELIVERY_TIMEOUT_SECONDS)
+
     with zodb_errors():
         if has_mark := has_backup_mark(archive):
             gc_marker.store_mark(target)
-        last = restore_all(target, source, progress, DELIVERY_TIMEOUT_SECONDS)
+        last = archive.read_despite_merges(point, restore_rest)
         skip_issued_oids(archive, target)
         end_copy(target, last or target.read_point())
         if has_mark or gc_marker.has_mark(target):
@@ -92,7 +105,7 @@ def find_last_restored(archive: Archive, point: bytes, target: Cluster) -> bytes
     """Return the target's latest tid, not counting a transaction that marked the root after this very restore."""
     match list(read_latest_headers(target, 2).transactions):
         case [last, previous] if last.description == gc_marker.DESCRIPTION:
-            if previous.tid == archive.last_transaction(point):
+            if previous.tid == archive.read_despite_merges(point, lambda: archive.last_transaction(point)):
                 return previous.tid
     return target.read_point()
 
@@ -105,9 +118,14 @@ def skip_issued_oids(archive: Archive, target: Cluster) -> None:
     if not archive.exists:
         return
     highest = Z64
-    for part in archive.manifest.parts:
-        with suppress(BackupError):  # a corrupt segment that this restore does not need must not stop it
+    manifest = archive.manifest
+    with suppress(BackupError):  # during a long restore, segments are replaced
+        manifest = archive.read_latest_manifest() or manifest
+    for part in manifest.parts:
+        try:
             highest = max(highest, archive.segment(part).highest_oid())
+        except BackupError as error:  # a segment that this restore does not need must not stop it
+            report_damage(error, f"{target.location} may reuse the ids of objects in a later segment")
     request = pb.AllocateOids(count=1, min_oid=skip_oids(int.from_bytes(highest) + 1, os.urandom(16)))
     problem = "a node of the cluster is too old"
     if target.supports_level(OID_SKIP_LEVEL):
@@ -205,19 +223,24 @@ def _require_empty(directory: Path) -> None:
 
 
 class _Source:
-    """Presents a chain of segments as a source storage for `restore_all`, streaming the records."""
+    """Presents a backup as a source storage for `restore_all`, streaming the records."""
 
-    def __init__(self, archive: Archive, chain: list[SegmentInfo], point: bytes, after: bytes = Z64) -> None:
+    def __init__(self, archive: Archive, point: bytes, after: bytes = Z64) -> None:
         self._archive = archive
-        self._chain = [part for part in chain if part.last > after]
         self._after = after
         self._point = point
         self.blob_bytes = 0  # blob bytes read so far
 
     def iterator(self) -> Iterator[Any]:
-        """Iterate over the transactions in order, verifying the checksum of each fully read segment."""
-        found = group_transactions(chain.from_iterable(map(self._items, self._chain)))
-        return (each for each in found if not isinstance(each, PackEvent) and each.tid > self._after)
+        """Iterate over the transactions in order, verifying the checksum of each fully read segment.
+
+        A further call uses the current manifest, and continues after the last transaction that was consumed.
+        """
+        parts = [part for part in self._archive.manifest.restore_chain(self._point) if part.last > self._after]
+        for each in group_transactions(chain.from_iterable(map(self._items, parts))):
+            if not isinstance(each, PackEvent) and each.tid > self._after:
+                yield each
+                self._after = each.tid
 
     def _items(self, part: SegmentInfo) -> Iterator[Item]:
         segment = self._archive.segment(part)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
@@ -34,7 +35,7 @@ def select_one(location: str, name: str, at: str) -> RestorePoint:
     store = open_store(location)
     if name:
         open_archive(location)
-        location = BackupSet(store).find(name).store.name
+        location = BackupSet(store).find(name, at).store.name
     elif is_backup_set(store):
         BackupSet(store).checked_archive("")
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
@@ -73,7 +74,8 @@ def select_all(location: str, at: str) -> list[RestorePoint]:
     try:
         omissions = backups.describe_omissions(sources, at or None)
     except BackupError as error:  # the restore itself may not need the corrupt file
-        omissions = [f"this restore may leave out later transactions, which cannot be read: {error}"]
+        report_damage(error, "this restore may leave out later transactions, which cannot be read")
+        omissions = []
     for omission in omissions:
         echo(f"warning: {omission}", err=True)
     return sources

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -10,15 +9,16 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import CLEANUP_INTERVAL_SECONDS, DATABASES, IDLE_PUBLISH_INTERVAL_SECONDS
-from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.backup.manifest import IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.ancestry import is_backup_of
-from raftstorage.ops.backups.backup_set import DATABASE_ID, BackupSet
+from raftstorage.ops.backups.backup_set import BackupSet, protect_intact_points
+from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, is_deletion_refused
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.ops.backups.job import (
@@ -35,6 +35,7 @@ from raftstorage.ops.backups.job import (
 )
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.source_site import SourceFenced, require_same_database
+from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.backups.writer import Progress, claim_location
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.admin_pb2 import DatabaseStatus
@@ -46,11 +47,10 @@ from transaction.interfaces import TransientError
 MAX_CONCURRENT_DATABASES = 4
 
 _EXPECTED_ERRORS = (BackupError, ClusterError, POSException.POSError, TransientError, OSError)
-_SUBSCRIBER_DIRECTORY = re.compile(rf"/{DATABASES}/({DATABASE_ID.pattern}) ")
 
 
 class _SegmentUnreadable(BackupError):
-    """A backup's first segment cannot be read. Like FilesLost, this stops the prunes, but not the cuts."""
+    """A backup's first segment cannot be read. This stops the prunes, but not the cuts."""
 
 
 class PassResult(NamedTuple):
@@ -79,6 +79,7 @@ class _Database:
     connection: ExitStack = field(default_factory=ExitStack)
     progress: Progress | None = None  # of the current pass
     error: Exception | None = None  # of the latest run
+    damage: BackupError | None = None  # what a prune has found, for the next run to repair
     next_idle_run: float = 0.0
     next_prune: float = 0.0
 
@@ -159,11 +160,14 @@ class BackupSetJob(ExitStack):
         # A fenced database fails if a forced promotion has left transactions behind in it.
         complete = {each.id for each in cut.databases if not each.is_partial} if cut else set()
         moved = [each for each in fenced if each.directory in complete]
+        if cut is not None:
+            warnings += self._maintain(cut, databases)
+        for status in statuses:
+            if self._databases[status.id].damage is not None:
+                self._back_up(status)
         errors = {each.name: each.error for each in databases if each.error and each not in moved}
         if cut is None and not errors:
             raise Unavailable("the databases were saved, but not in a consistent state: run the backup again")
-        if cut is not None:
-            warnings += self._maintain(cut, databases)
         return PassResult({each.name: each.progress for each in databases if each.progress}, errors, cut, warnings)
 
     def _read_catalog(self) -> tuple[float, Sequence[DatabaseStatus]]:
@@ -190,9 +194,7 @@ class BackupSetJob(ExitStack):
     def _require_no_missing_backup(self, statuses: Sequence[DatabaseStatus]) -> None:
         """Check all databases before anything is written to an empty location, which may be a mount point."""
         for status in statuses:
-            directories = {
-                found[1] for each in status.copies if (found := _SUBSCRIBER_DIRECTORY.search(each.name))
-            }
+            directories = {find_directory(each.name) for each in status.copies} - {""}
             for directory in directories if status.number else {""}:
                 with open_cluster(self._location(status), "backup", self._wait_timeout) as cluster:
                     check_location(self._backups.archive(directory), cluster, require_existing=True)
@@ -263,6 +265,9 @@ class BackupSetJob(ExitStack):
                 )
             name = "" if is_default_name(status.name) else status.name
             archive.publish(lambda old: None if old.name == name else replace(old, name=name))
+            if database.damage is not None:
+                database.job.repair_after(database.damage)
+                database.damage = None
             database.progress = _add(database.progress, database.job.run(report_progress))
         except FilesLost as error:
             database.progress, database.error = _add(database.progress, error.progress), error
@@ -295,7 +300,8 @@ class BackupSetJob(ExitStack):
                 return None
             entries.append(entry)
         last, cut = self._cut, Cut(clock, entries, _find_split(statuses))
-        is_unchanged = last and (last.databases, last.split_after) == (cut.databases, cut.split_after)
+        unlinked = [each._replace(since=Z64) for each in last.databases] if last else []
+        is_unchanged = last and (unlinked, last.split_after) == (cut.databases, cut.split_after)
         if not (last and is_unchanged and 0 <= clock - last.time < IDLE_PUBLISH_INTERVAL_SECONDS):
             self._cut = self._backups.cuts.publish(cut)
         return self._cut
@@ -319,25 +325,34 @@ class BackupSetJob(ExitStack):
 
     def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
         """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""
-        if is_due(self._next_cleanup, CLEANUP_INTERVAL_SECONDS):
+        root = self._backups.archive("")
+        if is_due(self._next_cleanup, CLEANUP_INTERVAL_SECONDS) and not is_deletion_refused(root):
             self._next_cleanup = time.time() + CLEANUP_INTERVAL_SECONDS
-            with suppress(BackupError):  # `Archive.delete` warns if the store refuses deletions
-                self._backups.cuts.clean_up()
+            with suppress(BackupError):  # the next cleanup tries again
+                self._backups.cuts.clean_up(root)
         if self._keep is None:
             return []
         # While files are lost, older points in time may be the only ones that can still be restored.
-        if names := [each.name for each in databases if isinstance(each.error, FilesLost | _SegmentUnreadable)]:
-            return [f"no database is pruned until the backup of {', '.join(names)} is repaired or started again"]
+        points = []
+        for each in databases:
+            if isinstance(each.error, FilesLost) and each.error.last_intact_point is not None:
+                points.append(each.error.last_intact_point)
+            elif isinstance(each.error, FilesLost | _SegmentUnreadable):
+                return [f"no database is pruned until the backup of {each.name} can be checked and repaired"]
         warnings, entries = [], {each.id: each for each in cut.databases}
+        keep_from = protect_intact_points(points)
         for database in databases:
             entry = entries.get(database.directory or "")
             if entry and not database.error and is_due(database.next_prune, PRUNE_INTERVAL_SECONDS):
                 database.next_prune = time.time() + RETRY_SECONDS
                 try:
-                    self._backups.prune(cut, entry, self._keep, after_run=True)
+                    self._backups.prune(cut, entry, self._keep, after_run=True, keep_from=keep_from)
                     database.next_prune = time.time() + PRUNE_INTERVAL_SECONDS
                 except _EXPECTED_ERRORS as error:
                     warnings.append(f"new transactions are saved, but {entry.name} was not pruned: {error}")
+                    if isinstance(error, DAMAGE_ERRORS):
+                        database.error = database.damage = error
+                        break  # the other databases wait until the extent of the damage is known
         return warnings
 
     def run_continuously(self, every: float) -> Iterator[PassResult]:

@@ -79,7 +79,7 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     freshness = "" if problems else f"; {state} {checked:%Y-%m-%d %H:%M:%S} UTC"
     if freshness and not manifest.checked and manifest.last == Z64:
         freshness = "; no transactions saved yet"
-    return Outcome(fields, "\n".join([*lines, f"{format_size(bytes_)} ({files}){freshness}"]))
+    return Outcome(fields, "\n".join([*lines, f"{format_size(bytes_)} ({files}){freshness}"]), int(bool(problems)))
 
 
 def verify_archive(archive: Archive) -> Outcome:
@@ -105,6 +105,9 @@ def try_restore(location: str, from_: str, wait_timeout: float) -> Iterator[Outc
         archive = open_archive(location, 1)
         with track_restore(archive, archive.manifest.last) as on_progress:
             found = run_test_restore(archive, on_progress)
+        if count := verify.check_references(archive, from_, wait_timeout):
+            missing = format_count(count, "missing object")
+            echo(f"warning: the database itself refers to {missing}. See `raftstorage backup verify`", err=True)
     except Exception as error:
         if from_:
             seconds, problem = time.monotonic() - begun, str(error) or type(error).__name__

@@ -158,6 +158,7 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     """List the points in time that can be restored, and show how current the backup is.
 
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
+    The exit status is then 1.
     """
     from raftstorage.ops.backups import all_databases, single
 
@@ -202,7 +203,7 @@ def try_(
     """Test a backup: restore its latest state to a temporary directory, report the duration, and delete it.
 
     The directory is created in TMPDIR, which needs space for the whole database. Exits with status 1 if the
-    restore fails or the result cannot be reported to the database.
+    restore fails, if it lacks referenced objects that the database had, or if the result cannot be reported.
     """
     from raftstorage.ops.backups import all_databases, single
     from raftstorage.ops.connect import check_addresses

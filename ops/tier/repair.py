@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import IO
 
 import google_crc32c
+from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
@@ -20,8 +20,6 @@ from raftstorage.ops.tier.transfer import COPY_BYTES, upload
 from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.stores.interface import Archived, Store
 from raftstorage.proto.tids import MAX_TID, next_tid
-
-log = logging.getLogger(__name__)
 
 
 def find_backups(backups: BackupSet, database: Cluster, serials: Sequence[bytes]) -> list[Archive]:
@@ -56,7 +54,7 @@ def repair(store: Store, blob: OffloadedBlob, backups: Sequence[Archive], *, dry
             except Unavailable:
                 raise
             except BackupError as error:
-                log.warning("skipping a copy in the backup: %s", error)
+                report_damage(error, "skipping a copy in the backup")
                 continue
             with file:
                 if _measure(file) == (blob.size, blob.crc32c):
@@ -96,7 +94,7 @@ def _find_copies(archive: Archive, blob: OffloadedBlob) -> Iterator[BlobInfo]:
             except Unavailable:
                 raise
             except BackupError as error:
-                log.warning("skipping a segment of the backup: %s", error)
+                report_damage(error, "skipping a segment of the backup")
 
 
 def _measure(file: IO[bytes]) -> tuple[int, int]:

@@ -51,7 +51,7 @@ _environment_lock = threading.Lock()
 
 
 def read_overrides(scheme: str, prefix: str) -> dict[str, str]:
-    """Return the provider's environment variables that are set with `prefix`, by their names without the prefix."""
+    """Return the provider's variables that are set with `prefix`, by their names without the prefix."""
     start = prefix + _PROVIDER_PREFIXES[scheme]
     found = {name.removeprefix(prefix): value for name, value in os.environ.items() if name.startswith(start)}
     for names in _SYNONYMS:

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from raftstorage.client.backup.manifest import CorruptManifest
+from raftstorage.client.backup.manifest import Archive, CorruptManifest
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.ops.backups import cuts
 from raftstorage.ops.backups.cuts import Cut, CutEntry, CutFiles
@@ -37,7 +37,7 @@ def test_a_cleanup_keeps(tmp_path, monkeypatch, names, old, corrupt, kept):
     (foreign := tmp_path / "CUT-notes.json").touch()
     for path in [foreign, *paths[:old]]:
         os.utime(path, (0, 0))
-    CutFiles(DirectoryStore(tmp_path)).clean_up()
+    CutFiles(store := DirectoryStore(tmp_path)).clean_up(Archive(store))
     assert set(tmp_path.iterdir()) == {foreign, *(paths[number] for number in kept)}
 
 

@@ -98,10 +98,10 @@ def test_an_archived_segment_is_reported_and_left_alone(db, location, back_up, s
 
 
 def test_a_failed_cleanup_is_a_warning(db, location, back_up, segment, monkeypatch, caplog):
-    def refuse(archive, *args, **options):
+    def refuse(store):
         raise Refused("deleting is not allowed")
 
-    monkeypatch.setattr(Archive, "clean_up", refuse)
+    monkeypatch.setattr(DirectoryStore, "remove_partial_files", refuse)
     last = commit_blob(db)
     back_up(0, "--keep", "0d")
     assert read_manifest(location).last == last

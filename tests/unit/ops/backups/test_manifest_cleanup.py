@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
@@ -15,6 +16,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing, Unavailable
 from raftstorage.ops.backups import prune as prune_module
+from raftstorage.ops.backups.cleanup import clean_up, delete_files, find_obsolete_files
 from raftstorage.ops.backups.verify import verify
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
@@ -94,7 +96,7 @@ def test_prune_spares_a_blob_that_was_uploaded_again_after_the_listing(job):
     obsolete = prune_module.preview(archive, prune_module.Retention()).deleted
     assert any(file.name.startswith("blobs/") for file in obsolete)
     job.store_document(b"first")
-    archive.delete(obsolete)
+    delete_files(archive, obsolete)
     job.assert_complete()
 
 
@@ -120,10 +122,11 @@ def test_no_segment_is_deleted_while_another_is_lost(job):
     job.prune()
     job.age_files()
     archive = job.open()
-    assert any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+    assert any(file.name.startswith("segments/") for file in find_obsolete_files(archive, time.time()))
     (job.location / archive.manifest.parts[0].name).unlink()
     segments = set(job.location.glob("segments/*"))
-    archive.clean_up()
+    with pytest.raises(Missing):
+        clean_up(archive)
     assert set(job.location.glob("segments/*")) == segments
 
 
@@ -198,9 +201,10 @@ def test_no_segment_is_deleted_while_one_of_several_is_lost(job, monkeypatch):
     job.age_files()
     archive = job.open()
     assert len(archive.manifest.parts) > 1
-    assert any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+    assert any(file.name.startswith("segments/") for file in find_obsolete_files(archive, time.time()))
     (job.location / archive.manifest.parts[0].name).unlink()
-    assert not any(file.name.startswith("segments/") for file in archive.obsolete_files(time.time()))
+    with pytest.raises(Missing):
+        find_obsolete_files(archive, time.time())
 
 
 @pytest.mark.parametrize("error", [Unavailable, Missing])
@@ -219,7 +223,8 @@ def test_cleanup_spares_the_segments_of_an_old_manifest_unless_it_is_lost(job, m
 
     with monkeypatch.context() as patch:
         patch.setattr(DirectoryStore, "stream", failing_stream)
-        archive.clean_up()
+        with suppress(Unavailable):
+            clean_up(archive)
     assert (set(job.location.glob("segments/*")) == segments) == (error is Unavailable)
     job.assert_complete()
 

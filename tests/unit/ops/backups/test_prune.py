@@ -21,6 +21,7 @@ from raftstorage.client.backup.manifest import Archive, NoSuchMoment
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Refused
 from raftstorage.ops.backups import compaction
 from raftstorage.ops.backups import prune as prune_module
+from raftstorage.ops.backups.cleanup import clean_up
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.backups.restore import restore_into
@@ -198,7 +199,7 @@ def test_refused_deletions_are_skipped_with_one_warning(site, caplog):
     site.clock.advance(DAY)
     site.prune(Retention(), Locked(site.directory))
     (warning,) = (record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
-    assert "refused to delete 2 obsolete backup files" in warning
+    assert "refused to delete obsolete backup files" in warning
     assert len({*site.directory.glob("segments/*"), *site.directory.glob("blobs/*/*")} - locked) == 2
     assert foreign.exists()
     assert verify(site.archive()) == []
@@ -221,7 +222,7 @@ def test_a_run_with_a_wrong_clock_deletes_no_files(site):
     site.prune(Retention(days=3))
     before = site.files()
     site.clock.error = 730 * DAY
-    site.archive().clean_up()
+    clean_up(site.archive())
     site.prune(Retention(days=3), after_run=True)
     assert site.files() == before
 

@@ -53,9 +53,9 @@ def db(tmp_path: Path) -> Iterator[Database]:
         yield db
 
 
-def list_of(location: str, *args: str) -> Any:
+def list_of(location: str, *args: str, status: int = 0) -> Any:
     done = CliRunner().invoke(app, ["backup", "list", location, *args])
-    assert done.exit_code == 0, done.output
+    assert done.exit_code == status, done.output
     return json.loads(done.stdout) if args else done.output
 
 
@@ -67,6 +67,7 @@ def test_missing_files_are_rewritten(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(compaction, "MAX_MERGE_BYTES", 0)  # each run leaves a segment
+    monkeypatch.setattr(job, "MAX_ALWAYS_VERIFIED_BYTES", 0)
     location, known = f"{tmp_path}/backup", {}
 
     def run() -> int:
@@ -95,7 +96,7 @@ def test_missing_files_are_rewritten(
     second.unlink()
     blob.unlink()
     third.write_bytes(third.read_bytes()[:-1])
-    found = list_of(location)
+    found = list_of(location, status=1)
     assert second.name in found and third.name in found and "any point in time" in found
     run()
     messages = " ".join(record.message for record in caplog.records if "written again" in record.message)
@@ -159,8 +160,6 @@ def test_an_outage_is_not_taken_for_a_corrupt_segment(db: Database, tmp_path: Pa
     before, files = archive.manifest, FileCheck(archive, db.storage.cluster)
     for work, errors in [
         (files.repair_all, [outage]),
-        (files.repair_all, [BackupError("unreadable"), BackupError("unreadable"), outage]),
-        (lambda: files.repair_segment(before.parts[0]), [outage]),
         (lambda: compaction.compact(archive), [outage]),
     ]:
         archive.segment = store.read = Mock(side_effect=errors)

@@ -67,7 +67,7 @@ def back_up_without_cut(hosting, location):
     return location / "databases" / tenant.storage.cluster.cluster_id
 
 
-def test_an_unreadable_first_segment_fails_only_its_database_and_pauses_the_prunes(tmp_path):
+def test_an_unreadable_first_segment_fails_only_its_database(tmp_path):
     with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
         (segment,) = back_up_without_cut(hosting, tmp_path / "backup").glob("segments/*")
         segment.write_bytes(bytes(20) + segment.read_bytes()[20:])
@@ -80,8 +80,7 @@ def test_an_unreadable_first_segment_fails_only_its_database_and_pauses_the_prun
                 assert result.errors.keys() == {"a"}
                 assert segment.name in str(result.errors["a"])
                 assert result.cut.databases[2].last == neighbour.lastTransaction()
-                assert "no database is pruned" in result.warnings[0]
-        mock_prune.assert_not_called()
+        assert {call.args[1].name for call in mock_prune.call_args_list} == {"1", "b"}
 
 
 def test_a_corrupt_backup_that_is_in_no_cut_does_not_hide_the_others(tmp_path):

@@ -38,7 +38,7 @@ def made(directory: Path, count: int = 3) -> Path:
 def restored(location: Path) -> list[object]:
     """Return everything that a restore reads."""
     archive = Archive(open_store(str(location)))
-    source = _Source(archive, archive.manifest.restore_chain(archive.manifest.last), archive.manifest.last)
+    source = _Source(archive, archive.manifest.last)
     found: list[object] = []
     for transaction in source.iterator():
         found.append(transaction.tid)

@@ -23,6 +23,7 @@ from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.ops.backups import writer
+from raftstorage.ops.backups.cleanup import clean_up
 from raftstorage.ops.backups.compaction import compact
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.verify import verify
@@ -269,7 +270,7 @@ def test_partial_files_of_killed_runs_are_removed_after_a_day(databases: list[Da
     assert len(old) == len(new) == 2
     for path in [*old, location / ".ours", *known]:
         os.utime(path, (0, time.time() - 90000))
-    Archive(store).clean_up()
+    clean_up(Archive(store))
     assert {path for path in location.rglob("*") if path.is_file()} == known | new | {location / ".ours"}
 
 
