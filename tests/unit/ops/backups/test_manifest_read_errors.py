@@ -47,9 +47,9 @@ def test_no_segment_is_excluded_without_evidence_of_corruption(archive, monkeypa
 
 
 def test_a_reload_does_not_go_back_if_the_manifest_is_deleted_after_the_listing(archive, tmp_path, monkeypatch):
-    known, listings, list_manifests = archive.manifest, [list(archive._manifests())], archive._manifests
+    known, listings, list_manifests = archive.manifest, [list(archive.list_manifests())], archive.list_manifests
     min((tmp_path / "backup").glob("BACKUP-*")).unlink()
-    monkeypatch.setattr(archive, "_manifests", lambda: listings.pop() if listings else list_manifests())
+    monkeypatch.setattr(archive, "list_manifests", lambda: listings.pop() if listings else list_manifests())
     with pytest.raises(Unavailable, match="deleted after it was listed"):
         archive.read_latest_manifest()
     with pytest.raises(BackupError, match="older copy"):

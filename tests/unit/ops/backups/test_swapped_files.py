@@ -69,7 +69,7 @@ def test_foreign_manifests_do_not_make_a_prune_delete_the_data(backups, tmp_path
     for path in backups[other].glob("BACKUP-*"):
         shutil.copy2(path, location)
     before = set(location.rglob("*"))
-    run_cli(int(other == "blog"), "backup", "prune", location, "--keep", "7d")
+    run_cli(1, "backup", "prune", location, "--keep", "7d")
     assert set(location.rglob("*")) == before
 
 
