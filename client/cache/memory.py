@@ -147,6 +147,7 @@ class RecordCache:
         )  # oid -> tid of its latest change, in tid order
         self._invalidated_through = self._tracked_after = Z64
         self._rolled_back = MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
+        self._resumed_at = Z64  # A response as of an earlier tid may be from before the latest rollback.
         # The oids to write at the next save. None if all must be written, or if there is no cache file.
         self._dirty: set[bytes] | None = None
         self._hits = self._evictions = 0
@@ -175,7 +176,7 @@ class RecordCache:
                 max(self._invalidated_through, self._rolled_back[1]),
             )
             self._recent_changes.clear()
-            self._invalidated_through = self._tracked_after = tid
+            self._invalidated_through = self._tracked_after = self._resumed_at = tid
         self.clear()  # clear last, so that a concurrent `store` is either rejected or cleared
 
     def invalidate(self, tid: bytes, oids: Iterable[bytes]) -> None:
@@ -226,7 +227,7 @@ class RecordCache:
 
     def _is_valid(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
         after, until = self._rolled_back
-        if after < serial <= until or after < (next_serial or Z64) <= until:
+        if as_of < self._resumed_at or after < serial <= until or after < (next_serial or Z64) <= until:
             return False
         if next_serial is not None:
             return True

@@ -104,8 +104,10 @@ class InvalidationQueue:
         self._held_tid: bytes | None = None
         self._response = Z64, Z64, 0  # arguments of the latest `record_own_commit` call
         self._included: tuple[int, Sequence[Entry]] = 0, ()  # its epoch, and the transactions in its response
-        self._gap_end = Z64  # a pack may have removed transactions up to this tid from the streams
-        # The range (low, high] of tids that no longer exist after a rollback. The tids in `_valid_again` are
+        #: A pack may have removed transactions up to this tid from the streams.
+        self.gap_end = Z64
+        self._common = Z64  # see the latest `record_rollback`
+        # The range (low, high] of tids that rollbacks may have discarded. The tids in `_valid_again` are
         # exceptions, because they have been received again since the rollback.
         self._stale_range = Z64, Z64
         self._valid_again: set[bytes] = set()
@@ -152,23 +154,41 @@ class InvalidationQueue:
 
     def record_gap(self, until: bytes = Z64) -> None:
         """Record that a pack has removed transactions from the stream, up to the tid `until`."""
-        self._gap_end = max(self._gap_end, until)
+        self.gap_end = max(self.gap_end, until)
         self._queue.append((self.accepted, Discontinuity.MISSED))
         self._notify()
 
-    def record_rollback(self, tid: bytes) -> None:
-        """Record that the cluster was rolled back to `tid`. Invalidations resume from that tid."""
+    def record_rollback(self, tid: bytes, common: bytes | None = None) -> None:
+        """Record that the cluster was rolled back, and that invalidations resume from `tid`.
+
+        `common` is the latest tid that is proven to have survived. It is lower than `tid` if the cluster has
+        committed since the rollback, and defaults to `tid`.
+        """
+        self._common = low = tid if common is None else common
+        earlier_low, earlier_high = self._stale_range
+        if earlier_low < earlier_high:
+            low = min(low, earlier_low)
+        self._stale_range, self._valid_again = (low, max(self.latest, earlier_high)), {tid}
         self._queue.append((tid, Discontinuity.ROLLED_BACK))
-        self._stale_range, self._valid_again = (tid, max(self.latest, self._stale_range[1])), set()
-        self._gap_end = min(self._gap_end, tid)
+        self.gap_end = min(self.gap_end, tid)
         self.accepted_epoch += 1
         self.accepted = tid
         self._notify()
 
-    def is_stale(self, tid: bytes) -> bool:
-        """Return whether a snapshot at `tid` may contain data that a rollback has discarded."""
+    def is_stale(self, tid: bytes, is_older: Callable[[], bool] = lambda: False) -> bool:
+        """Return whether a snapshot at `tid` may contain data that a rollback has discarded.
+
+        The new timeline can reuse a tid. `is_older` then says whether the snapshot predates the rollback.
+        """
         kept, gone = self._stale_range
-        return kept < tid <= gone and tid not in self._valid_again
+        return kept < tid <= gone and (
+            tid not in self._valid_again or self.epoch != self.accepted_epoch or is_older()
+        )
+
+    @property
+    def has_pending(self) -> bool:
+        """False if every transaction that was received has been delivered completely."""
+        return bool(self._queue)
 
     def last_transaction(self) -> bytes:
         """Deliver the queued invalidations, and return the latest delivered tid."""
@@ -257,7 +277,7 @@ class InvalidationQueue:
     def _was_rolled_back(self, tid: bytes) -> bool:
         """Return whether a rollback or a site switch has discarded this client's acknowledged commit `tid`."""
         committed, _, epoch = self._response
-        return committed == tid > self._stale_range[0] and epoch != self.accepted_epoch
+        return committed == tid > self._common and epoch != self.accepted_epoch
 
     def close(self) -> None:
         """Stop delivering, and wake all waiting threads."""
@@ -346,7 +366,7 @@ class InvalidationQueue:
         # While invalidations are missing (a gap), any object may have changed since `last`, including objects
         # loaded from a replica that has not packed yet. `on_missed` is called both before and after the
         # notifications, because a ZODB connection can begin a transaction between any two of these calls.
-        is_in_gap = self.last < self._gap_end
+        is_in_gap = self.last < self.gap_end
         if is_in_gap:
             self.on_missed()
         self.on_change(tid, oids)

@@ -137,6 +137,9 @@ class Replicas:
         self._tid_at_arrival = Z64  # the latest tid when the client started using this site
         # The first rollback epoch whose commits this site can look up by transaction id.
         self._first_resolvable_epoch = 0
+        # The latest received transaction whose epoch a node has reported, and that epoch's id. With these, a node
+        # can prove that it has this client's history even after a pack.
+        self._epoch_tid, self._epoch_id = b"", b""
         self._watcher = None if other is None else self._create_watcher(other)
 
     # ---- starting and stopping -------------------------------------------------------------------------
@@ -354,7 +357,7 @@ class Replicas:
                 else ""
             )
             log.warning("switching to site %s, which was promoted at transaction %s%s", where, common.hex(), gone)
-            self._handle_rollback(common, has_ids=has_ids)
+            self._handle_rollback(common, common, has_ids=has_ids)
         else:
             log.log(logging.WARNING if self._started else logging.INFO, "switching to the primary site %s", where)
         self.site = self._last_primary = theirs
@@ -381,6 +384,8 @@ class Replicas:
             database=self.database[: MAX_NAME_CHARS + 1],
             allows_fallback=isinstance(self.database, FallbackName),
         )
+        if self._epoch_tid <= hello.after_tid:
+            hello.epoch_tid, hello.epoch = self._epoch_tid, self._epoch_id
         hello.MergeFrom(self._client_info)
         return hello
 
@@ -409,6 +414,16 @@ class Replicas:
             )
         if welcome.set_back or (self.history and welcome.leader.history not in ("", self.history)):
             self._adopt_timeline(connection, welcome)
+        if not welcome.set_back and self._may_be_rolled_back(connection, welcome):
+            log.warning(
+                "%s was packed while this client was disconnected, and cannot prove that it still has transaction "
+                "%s; discarding the client's state, as after a rollback",
+                address, connection.after_tid.hex(),
+            )  # fmt: skip
+            self._reset_others(connection)
+            self._resume_after_rollback(connection, welcome)
+        if not self._started or welcome.last_tid <= self._invalidations.latest:
+            self._record_epoch(welcome.last_tid, welcome.epoch)
         if self._started and not connection.after_tid and welcome.last_tid > self._invalidations.accepted:
             # Reconnect, so that the next Hello includes the tid at which the invalidations must start.
             raise EOFError(f"the invalidation stream from {address} would skip transactions; reconnecting")
@@ -493,11 +508,7 @@ class Replicas:
                 if welcome.set_back
                 else f"{address} has timeline {theirs}, but the other nodes have {mine}"
             )
-        for other in self.connections.values():
-            # Reconnect to the other nodes, because their handshakes refer to transactions that no longer exist.
-            if other is not connection:
-                other.reset()
-        self.table.reset_leader()
+        self._reset_others(connection)
         if not welcome.set_back:
             log.info("the database at %s continues with timeline %s (previously %s)", address, theirs, mine)
             return
@@ -511,17 +522,44 @@ class Replicas:
             seen.hex(),
         )
         self.history, self.limits, self.site = leader.history, pb.Welcome(), None
-        connection.after_tid = welcome.last_tid  # The tid that this connection sent in its Hello was rolled back.
-        self._handle_rollback(welcome.last_tid, has_ids=False)
+        self._resume_after_rollback(connection, welcome)
 
-    def _handle_rollback(self, tid: bytes, *, has_ids: bool) -> None:
-        """Record a rollback to `tid`, and fail all running flows.
+    def _may_be_rolled_back(self, connection: Connection, welcome: pb.Welcome) -> bool:
+        """Return whether a pack has passed this client's last transaction, and no epoch proves that it survived.
+
+        A client that is only opening with a cache file has no snapshots yet, and the gap clears its cache.
+        """
+        return (
+            bool(self.cluster_id and connection.after_tid)
+            and welcome.common_tid != connection.after_tid != Z64
+            and max(self._invalidations.latest, self._invalidations.gap_end) < welcome.packed <= welcome.last_tid
+        )
+
+    def _record_epoch(self, tid: bytes, epoch_id: bytes) -> None:
+        if epoch_id and tid > self._epoch_tid:
+            self._epoch_tid, self._epoch_id = tid, epoch_id
+
+    def _reset_others(self, connection: Connection) -> None:
+        """Reconnect to the other nodes, because their handshakes refer to transactions that may not exist."""
+        for other in self.connections.values():
+            if other is not connection:
+                other.reset()
+        self.table.reset_leader()
+
+    def _resume_after_rollback(self, connection: Connection, welcome: pb.Welcome) -> None:
+        """Continue at the node's last tid. Without a proven point of divergence, all older snapshots are stale."""
+        connection.after_tid = welcome.last_tid  # The tid that this connection sent in its Hello was rolled back.
+        self._handle_rollback(welcome.last_tid, welcome.common_tid or Z64, has_ids=False)
+
+    def _handle_rollback(self, tid: bytes, common: bytes, *, has_ids: bool) -> None:
+        """Record a rollback, and fail all running flows. See `InvalidationQueue.record_rollback`.
 
         `has_ids` says whether the nodes can still look up this client's surviving commits by transaction id.
         """
         if not has_ids:
             self._first_resolvable_epoch = self._invalidations.accepted_epoch + 1
-        self._invalidations.record_rollback(tid)
+        self._epoch_tid = self._epoch_id = b""
+        self._invalidations.record_rollback(tid, common)
         for runner in list(self._runners):  # the flows may depend on discarded transactions
             runner.fail(ClusterRolledBack(ROLLED_BACK_MESSAGE))
 
@@ -560,6 +598,8 @@ class Replicas:
                     continue
                 oids, connection.partial_oids = connection.partial_oids, []
             self.on_transaction(replica, one.tid, oids)
+        if event.invalidations.epoch and event.invalidations.transactions:
+            self._record_epoch(event.invalidations.transactions[-1].tid, event.invalidations.epoch)
         if leader is not None:
             self._update_site(leader)
 

@@ -17,7 +17,7 @@ from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 
 from ..storage.features import StorageFeatures
-from ..storage.guards import historical_read
+from ..storage.guards import historical_read, invalidated_read
 from ..storage.reservations import Reservation, reserve_for_retry
 from ..storage.snapshot_reader import SnapshotReader
 from ..zodb import POSException
@@ -283,7 +283,8 @@ class _InvalidationSnapshot(Snapshot):
         return None if changes is None else list(changes)
 
     def load(self, oid: bytes) -> tuple[bytes, bytes]:
-        found = self._read_ahead_records.pop(oid, None) or self._load(oid, self.before)
+        load = self._load if self._changes is not None else self._load_after_invalidation
+        found = self._read_ahead_records.pop(oid, None) or load(oid, self.before)
         if found is None:
             raise POSException.ReadConflictError(
                 "the object is newer than this transaction's snapshot, or a pack has removed the revision it "
@@ -292,10 +293,17 @@ class _InvalidationSnapshot(Snapshot):
             )
         return found[0], found[1]
 
+    def _load_after_invalidation(self, oid: bytes, before: bytes) -> Any:
+        token = invalidated_read.set(True)
+        try:
+            return self._load(oid, before)
+        finally:
+            invalidated_read.reset(token)
+
     def read_ahead(self, oids: Sequence[bytes]) -> None:
         if len(self._read_ahead_records) > MAX_READ_AHEAD_RECORDS:
             self._read_ahead_records.clear()
-        if self.features.has_batch_load:
+        if self.features.has_batch_load and self._changes is not None:
             self._read_ahead_records |= self.storage.load_many_local(oids, self.before)
         self.prefetch(oids)
 
@@ -310,7 +318,7 @@ class _InvalidationSnapshot(Snapshot):
         # The cluster may have been rolled back, in which case the storage rejects loads from this snapshot.
         if self._changes is None:
             with suppress(POSException.POSKeyError):
-                self._load(Z64, self.before)
+                self._load_after_invalidation(Z64, self.before)
 
     def commit_one_phase(self, transaction: Any, oids: Collection[bytes]) -> tuple[bytes, Sequence[bytes]] | None:
         if not self.features.has_cluster:

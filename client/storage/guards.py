@@ -28,6 +28,8 @@ from ..cluster.replicas import ROLLED_BACK_MESSAGE
 #: Set to its `before` tid by a historical view of `open` while it loads. Such a snapshot is a point in time, which
 #: remains valid after a rollback. An argument would not pass through storage wrappers.
 historical_read: ContextVar[bytes] = ContextVar("historical_read", default=b"")
+#: Set by a connection of `open` while it loads, if all its objects were invalidated since it took its snapshot.
+invalidated_read: ContextVar[bool] = ContextVar("invalidated_read", default=False)
 
 
 class ChangeInterrupted(DoomedTransaction, TransientError):  # type: ignore[misc]
@@ -176,10 +178,14 @@ def veto_zodb_commit(error: BaseException | None) -> None:
         veto_commit(connection.transaction_manager.get(), error, description, connection.cacheMinimize)
 
 
+def _is_snapshot_invalidated() -> bool:
+    return invalidated_read.get() or stack.is_snapshot_invalidated()
+
+
 def check_load_snapshot(invalidations: InvalidationQueue, oid: bytes, before: bytes) -> None:
     """Raise ReadConflictError if a rollback has discarded the snapshot before tid `before`."""
     if (
-        invalidations.is_stale(previous_tid(before))
+        invalidations.is_stale(previous_tid(before), _is_snapshot_invalidated)
         and historical_read.get() != before
         and not stack.is_historical_load()
     ):
@@ -198,6 +204,6 @@ def check_commit_snapshot(invalidations: InvalidationQueue, transaction: Any) ->
     if before is None:
         return invalidations.latest
     snapshot = previous_tid(before)
-    if invalidations.epoch and invalidations.is_stale(snapshot):
+    if invalidations.epoch and invalidations.is_stale(snapshot, _is_snapshot_invalidated):
         raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
     return snapshot

@@ -141,6 +141,22 @@ def _find_replaced_load() -> Load | None:
     return None
 
 
+_SNAPSHOT_METHODS = [
+    _Method(
+        "ZODB.mvccadapter",
+        f"MVCCAdapterInstance.{name}",
+        lambda self: self._invalidations is None,
+        "a snapshot from before a rollback is accepted if the cluster has reused its tid",
+    )
+    for name in ("load", "tpc_begin")
+]
+
+
+def is_snapshot_invalidated() -> bool:
+    """Return whether `invalidateCache` was called since the calling ZODB connection took its snapshot."""
+    return bool(_find(*_SNAPSHOT_METHODS))
+
+
 def is_historical_load() -> bool:
     """Return whether a historical ZODB connection is loading an object in this thread."""
     return bool(_find(_HISTORICAL_LOAD))

@@ -27,6 +27,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.service.responses import Responder, count_commit
+from raftstorage.node.service.rollback_detection import find_epoch
 from raftstorage.node.service.session import ClientSession, InvalidationCursor
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits, parse_transaction
@@ -317,7 +318,7 @@ class LocalService(StorageService):
         if self._rollback_detector.unverified:
             self._rollback_detector.on_applied()
         if outcome.tid is not None:
-            self._invalidations.append(((outcome.tid, outcome.oids),))
+            self._invalidations.append(((outcome.tid, outcome.oids),), find_epoch(self._engine, outcome.tid).id)
         if self._reads.waiting:
             self._reads.on_applied()
         event = self._coordinator.complete_inline_commit(claim, outcome, self._loop.time())

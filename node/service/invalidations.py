@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from typing import cast
@@ -80,8 +80,11 @@ class InvalidationLog:
         if not self._sessions:
             self._clear()
 
-    def append(self, changes: Iterable[TransactionChanges]) -> None:
-        """Add newly applied transactions. Only in-process sessions receive them immediately."""
+    def append(self, changes: Sequence[TransactionChanges], epoch: bytes = b"") -> None:
+        """Add newly applied transactions. Only in-process sessions receive them immediately.
+
+        `epoch` is the id of the last transaction's epoch. Messages always end with the last entry of the log.
+        """
         for tid, oids in changes:
             if not isinstance(oids, tuple):
                 self._send_large(tid, LargeInvalidation(tid, oids))
@@ -90,7 +93,7 @@ class InvalidationLog:
                 if session.after_tid < tid:
                     invalidate(tid, oids)
             if self._sessions:
-                message = pb.Invalidations()
+                message = pb.Invalidations(epoch=epoch if tid == changes[-1][0] else b"")
                 message.transactions.add(tid=tid, oids=oids)
                 entry = message.SerializeToString()
                 self._tids.append(tid)
@@ -182,12 +185,18 @@ class InvalidationLog:
             self._timer = None
 
 
-def queue_missed_invalidations(changes: Sequence[TransactionChanges], session: ClientSession) -> None:
-    """Queue invalidations from the engine for a session that is not live yet. `changes` must be in tid order."""
+def queue_missed_invalidations(
+    changes: Sequence[TransactionChanges], session: ClientSession, epoch: bytes
+) -> None:
+    """Queue invalidations from the engine for a session that is not live yet.
+
+    `changes` must be in tid order, and `epoch` is the id of the last one's epoch.
+    """
     for is_small, group in groupby(changes, lambda change: isinstance(change[1], tuple)):
         if is_small:
             transactions = [pb.Invalidation(tid=tid, oids=oids) for tid, oids in group]
-            session.put(pb.Event(invalidations=pb.Invalidations(transactions=transactions)))
+            known = epoch if transactions[-1].tid == changes[-1][0] else b""
+            session.put(pb.Event(invalidations=pb.Invalidations(transactions=transactions, epoch=known)))
         else:
             for tid, oids in group:
                 session.put_large_invalidation(LargeInvalidation(tid, cast("OidSequence", oids)))

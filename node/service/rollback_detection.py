@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import NamedTuple
 
 import grpc
+from raftstorage.node.engine.engine import Engine
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.service.session import ClientSession
+from raftstorage.proto.epochs import UNRECORDED, Epoch
 from raftstorage.proto.tids import Z64
 
 #: How long a handshake waits for this node to apply all committed entries. It is shorter than the client's
@@ -16,6 +19,22 @@ from raftstorage.proto.tids import Z64
 HANDSHAKE_WAIT_SECONDS = 1.0
 #: Delay before retrying a read barrier that failed. A role or leader change triggers the retry sooner.
 RETRY_SECONDS = 10.0
+
+
+class SeenState(NamedTuple):
+    """The last tid that a client has seen, and the id of the epoch of its transaction `epoch_tid`, if known."""
+
+    tid: bytes = b""
+    epoch: bytes = b""
+    epoch_tid: bytes = b""
+
+
+def find_epoch(engine: Engine, tid: bytes) -> Epoch:
+    """Return the epoch in which the database passed `tid`. Its id is UNRECORDED if the history does not say."""
+    for each in reversed(engine.epochs.position.epochs):
+        if each.tid < tid:
+            return each
+    return Epoch(UNRECORDED, Z64, 0)
 
 
 class RollbackDetector:
@@ -26,30 +45,48 @@ class RollbackDetector:
 
     def __init__(self, driver: DatabaseDriver) -> None:
         self._driver = driver
-        #: For each session, the tid that its client has seen and that this node does not have yet but may still
+        #: For each session, the state that its client has seen and that this node does not have yet but may still
         #: receive.
-        self.unverified: dict[ClientSession, bytes] = {}
+        self.unverified: dict[ClientSession, SeenState] = {}
 
-    async def was_rolled_back(self, session: ClientSession, tid: bytes) -> bool:
-        """Return whether transaction `tid`, which the session's client has seen, no longer exists in the cluster.
+    async def was_rolled_back(self, session: ClientSession, seen: SeenState) -> bool:
+        """Return whether the last transaction that the session's client has seen no longer exists in the cluster.
 
         A result of True is certain. If this node may only be lagging and cannot tell yet, the result is False, and
-        the session is ended later if the transaction turns out to be lost.
+        the session is ended later if the transaction turns out to be lost. The result is also False if a pack has
+        removed the evidence: see `find_common_tid`.
         """
-        if not self._is_missing(tid):
+        if not self._is_missing(seen):
             return False
-        if tid > self._driver.engine.last_tid and not await self._catch_up(HANDSHAKE_WAIT_SECONDS):
-            self.unverified[session] = tid
+        if seen.tid > self._driver.engine.last_tid and not await self._catch_up(HANDSHAKE_WAIT_SECONDS):
+            self.unverified[session] = seen
             task = asyncio.create_task(self._verify_when_caught_up(session))
             session.tasks.add(task)
             task.add_done_callback(session.tasks.discard)
             return False
-        return self._is_missing(tid)
+        return self._is_missing(seen)
+
+    def find_common_tid(self, seen: SeenState) -> bytes:
+        """Return the latest tid up to which this node is proven to have the client's history, or else b""."""
+        engine = self._driver.engine
+        position = engine.epochs.position
+        if not self._is_missing(seen) and (
+            seen.tid <= Z64
+            or seen.tid >= engine.packed_tid
+            or any(each.tid == seen.tid for each in position.epochs)
+            or UNRECORDED != seen.epoch == find_epoch(engine, seen.tid).id
+        ):
+            return seen.tid
+        ends = [*(each.tid for each in position.epochs[1:]), position.last_tid]
+        for epoch, end in zip(position.epochs, ends, strict=False):
+            if UNRECORDED != seen.epoch == epoch.id and end < seen.tid:
+                return end
+        return b""
 
     def on_applied(self) -> None:
         """For each session whose last seen tid this node has now reached, check that the transaction exists."""
         last = self._driver.engine.last_tid
-        for session in [each for each, tid in self.unverified.items() if tid <= last]:
+        for session in [each for each, seen in self.unverified.items() if seen.tid <= last]:
             self._verify(session)
 
     def is_unverified(self, session: ClientSession) -> bool:
@@ -66,9 +103,10 @@ class RollbackDetector:
         self._verify(session)
 
     def _verify(self, session: ClientSession) -> None:
-        if self._is_missing(self.unverified.get(session, Z64)):
+        seen = self.unverified.get(session, SeenState())
+        if self.find_common_tid(seen) != seen.tid:
             # Keep the session marked as unverified, because requests that it has sent may still be queued.
-            session.end(grpc.StatusCode.UNAVAILABLE, "the cluster was rolled back to an earlier state; reconnect")
+            session.end(grpc.StatusCode.UNAVAILABLE, "the cluster was rolled back or packed; reconnect")
         else:
             self.discard(session)
 
@@ -80,15 +118,16 @@ class RollbackDetector:
             return False
         return True
 
-    def _is_missing(self, tid: bytes) -> bool:
-        """Return whether this node has no transaction with this tid.
-
-        Always returns False for a tid at or before the latest pack.
-        """
-        engine = self._driver.engine
-        if tid <= max(engine.packed_tid, Z64):
-            return False
+    def _is_missing(self, seen: SeenState) -> bool:
+        """Return whether this node is proven not to have the last transaction that the client has seen."""
+        engine, tid = self._driver.engine, seen.tid
         if tid > engine.last_tid:
             return True
+        # An equal tid proves nothing: if the clock is behind the last tid, both timelines count up from that tid.
+        ours = find_epoch(engine, min(seen.epoch_tid, tid))
+        if seen.epoch and ours.id not in (seen.epoch, UNRECORDED) and not ours.is_restored:
+            return True
+        if tid <= max(engine.packed_tid, Z64):
+            return False
         heads, _ = engine.scanner.transaction_log((int.from_bytes(tid) + 1).to_bytes(8), 1)
         return [head.tid for head in heads] != [tid]

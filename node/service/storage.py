@@ -55,7 +55,7 @@ from raftstorage.node.service.invalidations import InvalidationLog, queue_missed
 from raftstorage.node.service.reads import ReadBarriers, ReadScheduler
 from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, build_handlers
 from raftstorage.node.service.responses import Responder, read_only
-from raftstorage.node.service.rollback_detection import RollbackDetector
+from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState, find_epoch
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
 from raftstorage.node.service.subscriptions import SubscriptionHandlers, site_status
@@ -359,7 +359,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             if outcome.tid is not None and not outcome.is_duplicate:
                 changes.append((outcome.tid, outcome.oids))
             membership_changed = membership_changed or bool(outcome.membership)
-        self._invalidations.append(changes)
+        if changes:
+            self._invalidations.append(changes, find_epoch(self._engine, changes[-1][0]).id)
         if self._reads.waiting:
             self._reads.on_applied()
         if self._engine.site_role is not self._site_role:
@@ -630,7 +631,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         session.roles = roles = found.roles
         session.allowed = allowed_requests(["reader"] if hello.read_only else roles)
         session.accepts_pages, session.can_catch_up = hello.takes_pages, hello.catches_up
-        rolled_back = await self._rollback_detector.was_rolled_back(session, hello.after_tid)
+        seen = SeenState(hello.after_tid, hello.epoch, hello.epoch_tid)
+        rolled_back = await self._rollback_detector.was_rolled_back(session, seen)
         session.after_tid = self._engine.last_tid if rolled_back or not hello.after_tid else hello.after_tid
         welcome = welcome_message(
             self._driver, self.database_id, self._limits, protocols, self._leader(), self._share
@@ -639,7 +641,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         welcome.database = DEFAULT_DATABASE if found.is_fallback else hello.database
         welcome.host_id = self._identity.cluster_id
         welcome.finishes = welcome.commits = welcome.witnesses = True
-        welcome.set_back = rolled_back
+        welcome.set_back, welcome.common_tid = rolled_back, self._rollback_detector.find_common_tid(seen)
+        welcome.epoch = find_epoch(self._engine, welcome.last_tid).id
         welcome.read_only = not has_role(roles, "writer")
         term, leader = self._driver.term, self._driver.leader
         session.put(pb.Event(id=request.id, welcome=welcome))
@@ -657,7 +660,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             page = self._engine.reader.changed_since(session.after_tid, CATCH_UP_PAGE)
             if not page:
                 break
-            queue_missed_invalidations(page, session)
+            queue_missed_invalidations(page, session, find_epoch(self._engine, page[-1][0]).id)
             session.after_tid = page[-1][0]
             await asyncio.sleep(0)
             await session.wait_for_capacity()

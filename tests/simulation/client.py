@@ -58,8 +58,8 @@ class SimInvalidationQueue(InvalidationQueue):
         super().accept(tid, oids)
         self._sim_loop.call_soon(self._deliver)
 
-    def record_rollback(self, tid: bytes) -> None:
-        super().record_rollback(tid)
+    def record_rollback(self, tid: bytes, common: bytes | None = None) -> None:
+        super().record_rollback(tid, common)
         self._sim_loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:

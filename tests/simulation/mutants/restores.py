@@ -21,7 +21,7 @@ from tests.simulation import node
 
 def does_not_detect_rollbacks() -> AbstractContextManager[object]:
     """Never notify a client that transactions it has seen were rolled back."""
-    return mock.patch.object(RollbackDetector, "_is_missing", lambda self, tid: False)
+    return mock.patch.object(RollbackDetector, "_is_missing", lambda self, seen: False)
 
 
 def reports_lag_as_a_rollback() -> AbstractContextManager[object]:
@@ -43,7 +43,7 @@ def keeps_the_cache_after_a_rollback() -> AbstractContextManager[object]:
 
 def keeps_its_snapshot_after_a_rollback() -> AbstractContextManager[object]:
     """The client keeps reading at a tid that was rolled back."""
-    return mock.patch.object(InvalidationQueue, "record_rollback", lambda self, tid: None)
+    return mock.patch.object(InvalidationQueue, "record_rollback", lambda self, tid, common: None)
 
 
 def finishes_calls_from_before_a_rollback() -> AbstractContextManager[object]:
