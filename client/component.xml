@@ -82,8 +82,8 @@
       <description>
         Which commits a new transaction sees. snapshot: the commits that this client has been notified of.
         linearizable: every commit acknowledged before the transaction began, which takes a request to the cluster,
-        like ZEO's server-sync. latest: like linearizable, but falls back to snapshot if no leader responds within
-        half a second. Defaults to snapshot for a cluster and to latest for an embedded database.
+        like ZEO's server-sync. latest: like linearizable, but falls back to snapshot if no leader is elected
+        within 3 to 15 seconds. Defaults to snapshot for a cluster and to latest for an embedded database.
       </description>
     </key>
 

@@ -221,7 +221,9 @@ class Cluster:
         self.context = self._replicas.context  # passed to every flow
         self._catch_up = self._replicas.catch_up
         self._direct = DirectStreamPool(self._replicas.table)
-        self._latest_tid_query = LatestTidQuery(self.read_point_direct, self._query_latest_tid, self._call_soon)
+        self._latest_tid_query = LatestTidQuery(
+            self.read_point_direct, self._query_latest_tid, self._call_soon, self._replicas.table
+        )
         self.metrics.connection_stats = self._replicas.connection_stats
         tracer = get_tracer()
         #: If tracing is enabled, commits call this object's `call_leader` and `commit` instead of the cluster's.
@@ -668,7 +670,7 @@ class Cluster:
     def deliver_latest(self, timeout: float) -> bool:
         """Deliver the invalidations of all commits acknowledged before this call, while a leader responds.
 
-        Returns False if no leader responds within half a second; further calls then do not wait until one does.
+        Returns False if no leader is elected in time; further calls then do not wait until there is one.
 
         Raises:
             ClientDisconnected: A leader responds, but the invalidations did not arrive within `timeout` seconds.

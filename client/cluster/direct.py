@@ -40,8 +40,7 @@ RETRY_DELAY_SECONDS = 5.0
 MIN_BYTES_PER_SECOND = 32 << 10
 #: A response that takes longer than this may be lost, so the session starts probing the replica.
 OVERDUE_SECONDS = 0.5
-#: Maximum wait for a read barrier on a direct stream. This leaves the event loop the rest of
-#: LATEST_TID_WAIT_SECONDS to query other replicas.
+#: Maximum wait for a read barrier on a direct stream. The event loop then queries other replicas.
 BARRIER_TIMEOUT_SECONDS = 0.25
 #: Once a barrier has taken this long, its witnesses get only the rest of its timeout, but at least this long.
 MIN_WITNESS_TIMEOUT_SECONDS = 0.02

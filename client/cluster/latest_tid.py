@@ -5,13 +5,18 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 
+from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
 
 from .loop import Result, Waiter
 
-#: How long the start of a transaction waits for the latest tid.
+#: The interval at which the start of a transaction checks whether to keep waiting for the latest tid.
 LATEST_TID_WAIT_SECONDS = 0.5
+#: How long it waits for an election, and how long at most while a majority of the voters responds. Until there
+#: is a new leader, the other nodes may not have applied the last commits that the old leader acknowledged.
+ELECTION_WAIT_SECONDS, MAX_ELECTION_WAIT_SECONDS = 3.0, 15.0
 #: How long a query keeps retrying while there is no leader. During that time, other threads do not wait.
 QUERY_TIMEOUT_SECONDS = 60.0
 
@@ -23,7 +28,7 @@ class LatestTidQuery:
     """Fetches the latest committed tid, and combines the requests of concurrent threads into one query.
 
     `query_direct` is tried first, in the calling thread. If it returns b"", `start_query` is scheduled on the
-    event loop with `call_soon`.
+    event loop with `call_soon`. `table` shows whether a majority responds.
     """
 
     def __init__(
@@ -31,7 +36,9 @@ class LatestTidQuery:
         query_direct: Callable[[], bytes],
         start_query: StartQuery,
         call_soon: Callable[[Callable[[], object]], object],
+        table: ReplicaTable,
     ) -> None:
+        self._table = table
         self._query_direct = query_direct
         self._start_query = start_query
         self._call_soon = call_soon
@@ -43,17 +50,23 @@ class LatestTidQuery:
         """Return the latest tid committed before this call, or b"" if no leader responds in time."""
         if self._timed_out is not None and not self._timed_out.done:
             return b""
-        until = time.monotonic() + LATEST_TID_WAIT_SECONDS
+        started = time.monotonic()
         if tid := self._query_direct():
             return tid
         waiter: Waiter[bytes] = Waiter()
         self._queued.append(waiter)
         self._call_soon(self._send)
-        try:
-            return waiter.wait(max(0.0, until - time.monotonic()))
-        except TimeoutError:
-            self._timed_out = self._latest
-            return b""
+        while True:
+            with suppress(TimeoutError):
+                return waiter.wait(LATEST_TID_WAIT_SECONDS)
+            limit = MAX_ELECTION_WAIT_SECONDS if self._has_majority() else ELECTION_WAIT_SECONDS
+            if time.monotonic() - started >= limit:
+                self._timed_out = self._latest
+                return b""
+
+    def _has_majority(self) -> bool:
+        responsive = {each.node_id for each in self._table.connected() if not each.suspect}
+        return 2 * len(responsive & self._table.voters) > len(self._table.voters)
 
     def _send(self) -> None:
         """Send one query for all queued threads.

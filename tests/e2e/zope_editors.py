@@ -82,7 +82,10 @@ class Editors:
             self._begun[name] = number
             self._save(zope, name, f"{name} {number}")
             for each in self._zopes:
-                assert shown(each.visitor, f"{self._folder}/{name}") == f"{name} {number}"
+                text = shown(each.visitor, f"{self._folder}/{name}")
+                assert text == f"{name} {number}", (
+                    f"{each.home.name} shows {text!r} after {zope.home.name} has saved edit {number}"
+                )
             if number % SHARED_EVERY == 0:
                 text = f"{name} in all {number}"
                 self._save(zope, SHARED, text)
@@ -90,7 +93,7 @@ class Editors:
 
     def _save(self, zope: Zope, page: str, text: str) -> None:
         response = zope.manager.post(f"{self._folder}/{page}/pt_editAction", page_source(text))
-        assert "Saved changes." in response.text
+        assert "Saved changes." in response.text, f"{zope.home.name} did not save {text!r}: {response.text}"
         with self._changed:
             self.edits[page] += 1
             self.longest = max(self.longest, response.seconds)
@@ -102,7 +105,10 @@ class Editors:
                 return
             minimum = self.edits[name]
             number = int(shown(zope.visitor, f"{self._folder}/{name}").rpartition(" ")[2])
-            assert minimum <= number <= self._begun[name]
+            maximum = self._begun[name]
+            assert minimum <= number <= maximum, (
+                f"{zope.home.name} shows edit {number} of {name}, but {minimum} were saved and {maximum} begun"
+            )
             self.readings += 1
 
     def __enter__(self) -> Editors:
@@ -133,4 +139,5 @@ class Editors:
         for zope in self._zopes:
             for name, number in self.edits.items():
                 text = shown(zope.visitor, f"{self._folder}/{name}")
-                assert text in self._latest.values() if name == SHARED else text == f"{name} {number}"
+                expected = list(self._latest.values()) if name == SHARED else [f"{name} {number}"]
+                assert text in expected, f"{zope.home.name} shows {text!r} instead of one of {expected}"

@@ -163,6 +163,10 @@ class Zope:
         (includes / "pictures-configure.zcml").write_text(zope_pictures.ZCML)
         (includes / "templates-configure.zcml").write_text(zope_templates.ZCML)
 
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None
+
     def start(self) -> None:
         """Start Zope, and wait until it logs the port on which it listens."""
         assert self._process is None, "Zope is already running"

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import pytest
+import ZODB
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import maxtid, p64, z64
@@ -40,6 +41,22 @@ class Listener:
         return data
 
     untransform_record_data = transform_record_data
+
+
+def test_latest_sees_the_last_commit_of_a_killed_leader(
+    cluster: LocalCluster, open_storage: Callable[..., Any]
+) -> None:
+    """An idle reader gets its invalidations late. The followers apply the commit after the election."""
+    writer, reader = (ZODB.DB(open_storage(cluster.addresses, consistency="latest")) for _ in range(2))
+    dead = cluster.leader(timeout=30)
+    for number in range(40):
+        with writer.transaction() as connection:
+            connection.root()["number"] = number
+    cluster.kill(dead)
+
+    with reader.transaction() as connection:
+        assert connection.root()["number"] == 39
+    cluster.start(dead)
 
 
 def test_leader_killed_between_vote_and_finish(

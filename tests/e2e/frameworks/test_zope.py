@@ -75,11 +75,17 @@ def site(make_disk_directory: Callable[..., Any], end_cluster: Callable[..., Non
 
 
 @pytest.fixture
-def folder(site: Site, request: pytest.FixtureRequest) -> str:
-    """A ZMI folder for this test alone."""
+def folder(site: Site, request: pytest.FixtureRequest) -> Iterator[str]:
+    """A ZMI folder for this test alone. Whatever a failed test leaves stopped is started for the next test."""
     name: str = request.node.name
     site.one.manager.post("manage_addProduct/OFSP/manage_addFolder", {"id": name})
-    return name
+    yield name
+    for index in range(3):
+        if not site.cluster.is_running(index):
+            site.cluster.start(index)
+    for zope in site.zopes:
+        if not zope.is_running:
+            zope.start()
 
 
 def test_edits_are_immediately_visible_on_every_zope(site: Site, folder: str) -> None:

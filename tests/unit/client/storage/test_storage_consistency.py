@@ -13,6 +13,7 @@ from raftstorage import client
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import latest_tid
 from raftstorage.client.cluster.latest_tid import LatestTidQuery
+from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.MappingStorage import MappingStorage
 
@@ -59,7 +60,7 @@ def test_concurrent_threads_share_one_query() -> None:
         callbacks.append(callback)
         arrived.release()
 
-    query, found = LatestTidQuery(bytes, requests.append, soon), []
+    query, found = LatestTidQuery(bytes, requests.append, soon, ReplicaTable()), []
     threads = [threading.Thread(target=lambda: found.append(query.fetch())) for _ in range(5)]
     for thread in threads:
         thread.start()
@@ -83,6 +84,8 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     assert storage.lastTransaction() == tid
     cluster.lead(0)
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(latest_tid, "ELECTION_WAIT_SECONDS", 0)
+    monkeypatch.setattr(latest_tid, "MAX_ELECTION_WAIT_SECONDS", 0)
     storage.sync()
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 1e6)
     for _ in range(10):  # only the first transaction waits
