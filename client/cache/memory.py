@@ -399,6 +399,9 @@ class RecordCache:
         """Return the cache statistics. Hits and misses are counted without a lock, so they may be slightly low."""
         return CacheStatistics(self._count, self._bytes, self._hits, self.misses, self._evictions)
 
+    def is_locked(self) -> bool:
+        return self._lock.locked()
+
     def wait_until_unlocked(self, timeout: float) -> bool:
         """Wait until no update is in progress. Returns False after `timeout` seconds."""
         if is_acquired := self._lock.acquire(timeout=timeout):

@@ -18,11 +18,11 @@ from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any, Protocol
 
 from ..zodb import POSException, blob
+from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
 from .btrees import find_inline_leaf
 from .error_context import foreign_object_error, format_object
 from .field_defaults import release_defaults
 from .index_update import IndexingConnection
-from .inline_values import HAS_INLINE_VALUES, detach_inline_values
 from .record_kinds import is_collection, is_index_node
 
 if TYPE_CHECKING:

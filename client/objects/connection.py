@@ -22,6 +22,7 @@ from zope.interface import implementer
 
 from ..zodb import POSException, blob
 from ..zodb.blob_updates import set_committed_file
+from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
 from . import export as export_module
 from . import revert as revert_module
 from .btrees import defer_load_error, has_lost_leaf, is_interior_node
@@ -29,7 +30,6 @@ from .error_context import add_route_note, foreign_object_error, format_error, f
 from .field_defaults import DefaultJar, add_missing_defaults
 from .index_state_table import IndexStateTable
 from .index_update import IndexUpdater
-from .inline_values import HAS_INLINE_VALUES, detach_inline_values
 from .load_guard import NotLoaded
 from .mvcc import HistoricalSnapshot
 from .read_set import ReadSet

@@ -16,6 +16,7 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 
+from ..storage.errors import OpenedBeforeFork
 from ..storage.features import StorageFeatures
 from ..storage.guards import historical_read, invalidated_read
 from ..storage.reservations import Reservation, reserve_for_retry
@@ -271,7 +272,8 @@ class _InvalidationSnapshot(Snapshot):
         if sync and self.features.has_sync:
             self.storage.sync()
         if sync and self.features.has_cluster and self._reservation is None:
-            self._reservation = reserve_for_retry(self.storage.cluster)
+            with suppress(OpenedBeforeFork):  # an inherited connection must not fail the child's own transactions
+                self._reservation = reserve_for_retry(self.storage.cluster)
         last = self.storage.lastTransaction()
         self._read_ahead_records.clear()
         with self._lock:  # an invalidation may have arrived since `lastTransaction`

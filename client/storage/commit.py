@@ -7,6 +7,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
@@ -20,9 +21,9 @@ from ..cluster.replicas import ROLLED_BACK_MESSAGE
 from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .gaps import PACKED_STATUSES, end_copy, record_open_gap
-from .guards import check_commit_snapshot
+from .guards import check_commit_snapshot, check_not_interrupting_cache
 from .multidb import check_distinct_clusters
-from .reservations import begin_commit, record_lost_attempt
+from .reservations import begin_commit, find_observer, record_lost_attempt
 from .restore import restore_all
 from .tpc import ActiveTransaction, Phase, Storage, VotedTransaction, VoteTurnedBack
 from .vote_wait import wait_for_turn
@@ -109,6 +110,8 @@ class Committer:
     def begin(self, transaction: Any, tid: bytes | None, status: str | bytes) -> None:
         """Begin a two-phase commit."""
         self.require_writable()
+        if self._storage.cache.is_locked():
+            check_not_interrupting_cache()
         invalidations = self._storage.cluster.invalidations
         epoch = invalidations.epoch
         if getattr(self.thread_state, "epoch", epoch) != epoch:  # fail once: the retry reads the current state
@@ -233,7 +236,9 @@ class Committer:
                 "tpc_finish was called before tpc_vote or for a different transaction"
             )
         try:
-            return phase.finish(func)
+            tid = phase.finish(partial(self._notify_database, func))
+            self._report_commit(phase.active)
+            return tid
         except BaseException as error:
             if not isinstance(error, CommitOutcomeUnknown):
                 phase.abort()  # release the locks, which other transactions may be waiting for
@@ -248,8 +253,20 @@ class Committer:
         """Commit in one phase, with a single round trip to the leader."""
         active = self.require_active(transaction)
         committed = self._take_turn(active, active.commit, func)
+        self._report_commit(active)
         self._end_transaction()
         return committed
+
+    def _notify_database(self, func: Callable[[bytes], object], tid: bytes) -> None:
+        try:
+            func(tid)
+        except AttributeError:  # `ZODB.DB.close`, in another thread or a signal handler, deletes attributes
+            if not self._storage.cluster.is_closed:
+                raise
+
+    def _report_commit(self, active: ActiveTransaction) -> None:
+        if (observer := find_observer()) is not None:
+            observer.on_commit(self._storage.cluster, active.list_existing_objects())
 
     def abort(self, transaction: Any) -> None:
         """Abort `transaction` and release its locks."""

@@ -178,6 +178,15 @@ def veto_zodb_commit(error: BaseException | None) -> None:
         veto_commit(connection.transaction_manager.get(), error, description, connection.cacheMinimize)
 
 
+def check_not_interrupting_cache() -> None:
+    """Raise StorageError instead of waiting for a lock of the cache that this thread may hold."""
+    if stack.is_interrupting_cache():
+        raise POSException.StorageError(
+            "cannot load or commit: a finalizer or a signal handler has interrupted the record cache, and would "
+            "wait for itself. Do this work outside of `__del__` methods and signal handlers"
+        )
+
+
 def _is_snapshot_invalidated() -> bool:
     return invalidated_read.get() or stack.is_snapshot_invalidated()
 

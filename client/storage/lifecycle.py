@@ -186,10 +186,12 @@ class Detachable(Protocol):
 class OpenedInParent:
     """Replaces a storage's `BackgroundOpener` in a forked child, and raises OpenedBeforeFork on use.
 
-    `inherited` keeps the parent's objects alive, because garbage-collecting them would close them.
+    `inherited` keeps the parent's objects alive, because garbage-collecting them would close them. `last_tid` is
+    the storage's last transaction at the fork.
     """
 
-    def __init__(self, name: str, inherited: object) -> None:
+    def __init__(self, name: str, inherited: object, last_tid: bytes) -> None:
+        self.last_tid = last_tid
         self._name = name
         self._inherited = inherited
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.proto import storage_pb2 as pb
@@ -14,9 +14,9 @@ from ..cache import RecordCache
 from ..cluster import Call, Cluster
 from ..zodb import POSException
 from .errors import PackedAway, to_zodb_error, zodb_errors
-from .guards import check_load_snapshot, veto_zodb_commit
+from .guards import check_load_snapshot, check_not_interrupting_cache, veto_zodb_commit
 from .readahead import ReadAhead
-from .snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
+from .snapshot_reader import SnapshotReader
 from .warm_start import WarmStart
 
 #: `previous_tid`, memoized because all loads of a transaction use the same tid.
@@ -67,6 +67,8 @@ class Loader:
             warm_start.record_load(oid)
         ahead = self.read_ahead if node is None else None
         cached = self.cache.load_before(oid, before)
+        if (cached is None or oid in self.read_ahead.expected) and self.read_ahead.is_locked():
+            check_not_interrupting_cache()
         if cached is None and ahead is not None:
             found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
             if found is None and oid in ahead.expected:
@@ -139,6 +141,8 @@ class Loader:
         if _preceding(tid) > last:
             # A connection may have seen `tid` during a delivery of invalidations that has not finished. This call
             # completes that delivery.
+            if self.cache.is_locked():
+                check_not_interrupting_cache()
             last = self._latest_tid()
             if _preceding(tid) > last:
                 return next_tid(last), True
@@ -171,10 +175,13 @@ class Loader:
         """Start loading objects into the cache, without waiting."""
         if self.cluster.local_node is not None:
             return
-        before, _ = self._clamp_tid(tid)
-        wanted = (oid for oid in oids if not self.cache.has(oid, before))
-        while batch := list(islice(wanted, MAX_LOAD_MANY_OIDS)):
-            self.read_ahead.prefetch(batch, before)
+        with suppress(POSException.StorageError):
+            before, _ = self._clamp_tid(tid)
+            if self.read_ahead.is_locked():
+                check_not_interrupting_cache()
+            # ZODB passes None for an object that has not been saved.
+            valid = (oid for oid in oids if isinstance(oid, bytes) and len(oid) == 8)
+            self.read_ahead.prefetch((oid for oid in valid if not self.cache.has(oid, before)), before)
 
     def load_at(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:
         """Return an object's state as of a transaction, as proposed in ZODB#323."""

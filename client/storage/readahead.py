@@ -17,6 +17,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from itertools import chain, filterfalse, islice, takewhile
 from operator import itemgetter
 from typing import NamedTuple
@@ -51,6 +52,8 @@ _MAX_BATCH_BYTES, _CACHE_SHARE_DIVISOR = 512 << 10, 50
 _BATCH_WAIT_SECONDS = 1.0
 #: Maximum number of references that a scan examines to build one batch.
 _MAX_REFERENCES_PER_STEP = 4 * MAX_BATCH_OBJECTS
+#: Maximum number of requests that one explicit prefetch has in flight.
+_MAX_PREFETCH_REQUESTS = 4
 #: Maximum number of classes that a scan descends into.
 _MAX_SCAN_CLASSES = 32
 #: Once a scan has fetched _LONG_SCAN_OBJECTS, its batches go into scan buffers. The first _CACHED_PER_BATCH
@@ -157,6 +160,15 @@ class _Scan:
         self.latest: _Batch | None = None
 
 
+@dataclass(slots=True)
+class _Prefetch:
+    """An explicit prefetch: the batches that are not requested yet, and how much more fits into the cache."""
+
+    before: bytes
+    batches: deque[tuple[_Batch, list[bytes]]]
+    bytes_left: int
+
+
 class Siblings(NamedTuple):
     """The first batch of a scan, which the caller requests together with the missed object."""
 
@@ -180,9 +192,9 @@ class ReadAhead:
         #: The scan buffers, most recent first.
         self.scan_buffers: tuple[_ScanBuffer, ...] = ()
         self._batches: deque[_Batch] = deque()
-        #: Completed batches and their records, queued for `_process_completed`. The event loop must not take
-        #: `_lock`, because a thread that holds it may be waiting for the loop.
-        self._completed: deque[tuple[_Batch, dict[bytes, bytes], dict[bytes, RevisionData]]] = deque()
+        #: Completed batches, their records and the records' size, queued for `_process_completed`. Only scans
+        #: need the data. The loop must not take `_lock`, because its holder may be waiting for the loop.
+        self._completed: deque[tuple[_Batch, dict[bytes, bytes], dict[bytes, RevisionData], int]] = deque()
         self._lock = threading.Lock()
         self._referrers = ReferrerTable()
         self._initial_window = min(MAX_SIBLINGS, self.max_objects)  # of the latest miss, for the statistics
@@ -198,6 +210,10 @@ class ReadAhead:
         return self._cache.statistics()._replace(
             brought=self._fetched + self._warmed, brought_used=self._used, read_ahead=self._initial_window
         )
+
+    def is_locked(self) -> bool:
+        """Return whether a thread holds the lock of the read-ahead or of the cache."""
+        return self._lock.locked() or self._cache.is_locked()
 
     # ---- notifications from the storage ----------------------------------------------------------------
 
@@ -248,7 +264,7 @@ class ReadAhead:
                 if record.HasField("siblings"):
                     scan.latest = batch = self._track(_Batch(oids, scan))
                     batch.arrived.set()
-                    self._process_batch(batch, received, {})
+                    self._process_batch(batch, received, {}, sum(map(len, received.values())))
                 elif self._cluster.is_applied(as_of):  # the node is older or lagging, or the record is large
                     scan.latest = self._send(pb.LoadMany(oids=oids, before=scan.before), scan)
         self._add_referrer(oid, data, scan)
@@ -330,8 +346,8 @@ class ReadAhead:
             # Yield the GIL, or the loop would not send the request until the current batch is used up.
             scan.latest = self._send(call, scan, yields=True)
 
-    def _is_long(self, scan: _Scan | None) -> bool:
-        return scan is not None and scan.fetched >= _LONG_SCAN_OBJECTS and self._cluster.is_embedded
+    def _is_long(self, scan: _Scan) -> bool:
+        return scan.fetched >= _LONG_SCAN_OBJECTS and self._cluster.is_embedded
 
     def _next_oids(self, scan: _Scan, limit: int) -> list[bytes]:
         """Return up to `limit` oids for the scan's next batch."""
@@ -375,17 +391,61 @@ class ReadAhead:
     # ---- batches ---------------------------------------------------------------------------------------
 
     def prefetch(self, oids: Iterable[bytes], before: bytes) -> None:
-        """Request the latest revisions before tid `before` of up to 1,000 objects.
-
-        Does nothing if the cache is too small for the objects.
-        """
+        """Request the latest revisions before tid `before` of as many objects as fit into the cache."""
         if self._cache.max_bytes < self._record_bytes * _CACHE_SHARE_DIVISOR or not self._cluster.is_applied(
             previous_tid(before)
         ):
             return
+        wanted = list(dict.fromkeys(islice(oids, self._cache.max_bytes // OVERHEAD_BYTES)))
+        batches = [
+            _Batch(wanted[at : at + MAX_BATCH_OBJECTS], None) for at in range(0, len(wanted), MAX_BATCH_OBJECTS)
+        ]
+        job = _Prefetch(before, deque((each, each.requested) for each in batches), self._cache.max_bytes)
         with self._lock:
             self._process_completed()
-            self._send(pb.LoadMany(oids=oids, before=before), None)
+            for batch in batches:
+                self.expected.update(dict.fromkeys(batch.unused, self._track(batch)))
+        for _ in range(_MAX_PREFETCH_REQUESTS):
+            self._continue_prefetch(job)
+
+    def _continue_prefetch(self, job: _Prefetch) -> None:
+        """Request the next batch of `job`, if there is one. Runs on the loop, except for the first requests."""
+        while True:
+            try:
+                batch, oids = job.batches.popleft()
+            except IndexError:
+                return
+            if job.bytes_left > 0:
+                self._request_prefetched(job, batch, oids, {})
+                return
+            self._complete_prefetched(batch, {})
+
+    def _request_prefetched(
+        self, job: _Prefetch, batch: _Batch, oids: list[bytes], sizes: dict[bytes, int]
+    ) -> None:
+        """Request the `oids` that `batch` still lacks. `sizes` has the sizes of the records that it has stored."""
+        as_of = previous_tid(job.before)
+
+        def arrived(event: pb.Event | None) -> None:
+            records = {} if event is None else records_by_oid(event.records)
+            stored = store_in_cache(self._cache, records, as_of, requested=True)
+            sizes.update({oid: len(data) for oid, data in stored.items()})
+            job.bytes_left -= sum(len(data) + OVERHEAD_BYTES for data, _, _ in records.values())
+            if not records:  # after a failure, loads fetch the other objects and report the error
+                job.bytes_left = 0
+            rest = list(takewhile(lambda oid: oid not in records, reversed(oids)))[::-1]
+            if rest and len(rest) < len(oids) and job.bytes_left > 0:  # the response was full
+                self._request_prefetched(job, batch, rest, sizes)
+            else:
+                self._complete_prefetched(batch, sizes)
+                self._continue_prefetch(job)
+
+        request = pb.LoadMany(oids=oids, before=job.before, at_least=as_of, in_columns=True)
+        self._cluster.read_async(Call("load_many", request), as_of, arrived)
+
+    def _complete_prefetched(self, batch: _Batch, sizes: dict[bytes, int]) -> None:
+        self._completed.append((batch, dict.fromkeys(sizes, b""), {}, sum(sizes.values())))
+        batch.arrived.set()
 
     def store_warm_records(self, records: Mapping[bytes, RevisionData], as_of: bytes) -> None:
         """Cache records of the warm start, and track their use. Runs on the loop."""
@@ -406,7 +466,7 @@ class ReadAhead:
             self._forget(batches.popleft())
         return batch
 
-    def _send(self, many: pb.LoadMany, scan: _Scan | None, *, yields: bool = False) -> _Batch:
+    def _send(self, many: pb.LoadMany, scan: _Scan, *, yields: bool = False) -> _Batch:
         batch = self._track(_Batch(many.oids, scan))
         self.expected.update(dict.fromkeys(batch.unused, batch))
         many.at_least = as_of = previous_tid(many.before)
@@ -424,9 +484,8 @@ class ReadAhead:
                 first = list(islice(filterfalse(held.__contains__, records), _CACHED_PER_BATCH))
                 buffered, records = records, {oid: records.pop(oid) for oid in first}
                 self._add_scan_buffer(_ScanBuffer(epoch, as_of, buffered, set(buffered)))
-            self._completed.append(
-                (batch, store_in_cache(self._cache, records, as_of, requested=scan is None), buffered)
-            )
+            received = store_in_cache(self._cache, records, as_of)
+            self._completed.append((batch, received, buffered, sum(map(len, received.values()))))
             batch.arriving = False
             batch.arrived.set()
 
@@ -446,15 +505,14 @@ class ReadAhead:
     def _process_completed(self) -> None:
         """Update the statistics and the scans with the batches that have completed. The caller holds the lock."""
         while self._completed:
-            batch, received, buffered = self._completed.popleft()
+            batch, received, buffered, size = self._completed.popleft()
             self._forget(batch)
-            self._process_batch(batch, received, buffered)
+            self._process_batch(batch, received, buffered, size)
 
     def _process_batch(
-        self, batch: _Batch, received: dict[bytes, bytes], buffered: dict[bytes, RevisionData]
+        self, batch: _Batch, received: dict[bytes, bytes], buffered: dict[bytes, RevisionData], size: int
     ) -> None:
         self._fetched += len(received) + len(buffered)
-        size = sum(map(len, received.values()))
         if received:
             self._update_record_bytes(size / len(received))
         if batch.credit is not None:  # buffered records are not charged, because their use earns nothing

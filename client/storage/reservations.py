@@ -11,20 +11,22 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary, ref
 
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.routing.reservations import choose_hold_seconds, reserve_flow
+from raftstorage.client.routing.reservations import MAX_HOLD_SECONDS, choose_hold_seconds, reserve_flow
 from raftstorage.proto import LAST_TICKET, MAX_RESERVED_OIDS
 from raftstorage.proto import storage_pb2 as pb
 
 from ..cluster import Call, Cluster
+from ..cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from ..zodb import stack
+from . import waiting_threads
 
 #: A transaction that begins later than this after a conflict is not taken for its retry.
 RETRY_WINDOW_SECONDS = 10.0
@@ -39,23 +41,46 @@ current_task: ContextVar[object] = ContextVar("raftstorage_contender", default=N
 Objects = Mapping[bytes, bool]
 
 
-class Reservation:
-    """A position in the reservation queues of one or more databases.
+class Attempt(NamedTuple):
+    """What a transaction's next attempt reserves.
 
-    Args:
+    Attributes:
         objects: What to reserve in each database.
-        attempt_seconds: The duration of the transaction's longest attempt so far.
+        longest_seconds: The duration of the longest attempt so far, from which the hold is derived.
+        latest_seconds: The duration of the latest attempt, which says whether a retry can win within the hold.
+        lost_count: The number of attempts that ended in a conflict.
+        ended_at: When the latest attempt ended, in monotonic seconds.
     """
 
-    def __init__(self, objects: Mapping[Cluster, Objects], attempt_seconds: float) -> None:
-        self.objects = objects
-        self.attempt_seconds = attempt_seconds
+    objects: Mapping[Cluster, Objects]
+    longest_seconds: float = 0.0
+    latest_seconds: float = 0.0
+    lost_count: int = 0
+    ended_at: float = 0.0
+
+
+class RequestObserver(Protocol):
+    """Learns what the transactions of a contender's current request do. See `observe_request`."""
+
+    def on_conflict(self, cluster: Cluster, objects: Objects, attempt_seconds: float) -> None: ...
+
+    def on_wait(self, seconds: float) -> None: ...
+
+    def on_commit(self, cluster: Cluster, objects: Objects) -> None: ...
+
+
+class Reservation:
+    """A position in the reservation queues of one or more databases."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.attempt = attempt
+        self.objects = attempt.objects
         #: The ticket that the leader issued, or 0.
         self.ticket = 0
         #: When the wait for the grant ended, in monotonic seconds.
         self.acquired_at = time.monotonic()
         self._contender: ref[object] | None = None
-        self._hold_seconds = choose_hold_seconds(attempt_seconds)
+        self._hold_seconds = choose_hold_seconds(attempt.longest_seconds)
         self._id = os.urandom(16)
         self._pid = os.getpid()
 
@@ -69,16 +94,20 @@ class Reservation:
         Returns whether every database granted the reservation. Call `release` in either case.
         """
         clusters = sorted((each for each in self.objects if self.objects[each]), key=lambda each: each.cluster_id)
-        deadline = time.monotonic() + min([MAX_WAIT_SECONDS, *(each.wait_timeout for each in clusters)])
+        started = time.monotonic()
+        deadline = started + min([MAX_WAIT_SECONDS, *(each.wait_timeout for each in clusters)])
         try:
             if len(clusters) > 1:  # join every queue first, so that later tickets cannot overtake in any database
                 for cluster in clusters:
                     self._request(cluster, deadline, for_vote, queue_only=True)
-            granted = [self._request(cluster, deadline, for_vote) for cluster in clusters]
+            with waiting_threads.waiting(for_vote=for_vote, lost_attempts=self.attempt.lost_count):
+                granted = [self._request(cluster, deadline, for_vote) for cluster in clusters]
         except BaseException:
             self.release()
             raise
         self.acquired_at = time.monotonic()
+        if (observer := find_observer()) is not None:
+            observer.on_wait(self.acquired_at - started)
         return all(granted)
 
     def _request(self, cluster: Cluster, deadline: float, for_vote: bool, queue_only: bool = False) -> bool:
@@ -89,13 +118,20 @@ class Reservation:
             checked=[oid for oid, is_written in objects.items() if not is_written],
             ticket=self.ticket,
             hold_ms=int(self._hold_seconds * 1000),
-            wait_ms=max(0, int((deadline - time.monotonic()) * 1000)),
+            attempt_ms=0 if for_vote else int(min(self.attempt.latest_seconds, MAX_HOLD_SECONDS) * 1000),
             queue_only=queue_only,
             for_vote=for_vote,
         )
+        if waiting_threads.has_several_threads():
+            request.stall_ms = int(waiting_threads.STALL_SECONDS * 1000)
         with suppress(ClusterError):
-            reserved = cluster.start(reserve_flow(cluster.context, request)).wait(None)[0].reserved
-            if reserved.ticket:
+            while True:
+                request.wait_ms = max(0, int((deadline - time.monotonic()) * 1000))
+                reserved = cluster.start(reserve_flow(cluster.context, request)).wait(None)[0].reserved
+                if not reserved.is_stalled or waiting_threads.must_stop_waiting(_is_backing_off):
+                    break
+                request.ticket = reserved.ticket
+            if reserved.ticket and not reserved.is_stalled:
                 self.ticket = reserved.ticket
                 cluster.invalidations.wait_for(reserved.last_tid, max(0.0, deadline - time.monotonic()))
                 return True
@@ -129,22 +165,53 @@ class Reservation:
             cluster.notify("", Call("release", pb.Release(id=self._id)))
 
 
-class _LostAttempt(NamedTuple):
-    objects: Mapping[Cluster, Objects]
-    attempt_seconds: float
-    ended_at: float
-
-
 #: By contender: the attempt whose retry has not begun yet, and the reservation of the retry that is running.
-_lost: WeakKeyDictionary[object, _LostAttempt] = WeakKeyDictionary()
+_lost: WeakKeyDictionary[object, Attempt] = WeakKeyDictionary()
 _held: WeakKeyDictionary[object, Reservation] = WeakKeyDictionary()
+_observers: dict[object, RequestObserver] = {}
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_lost.clear)
     os.register_at_fork(after_in_child=_held.clear)
+    os.register_at_fork(after_in_child=_observers.clear)
 
 
 def _current_contender() -> object:
     return current_task.get() or threading.current_thread()
+
+
+def _is_backing_off(thread: threading.Thread) -> bool:
+    lost = _lost.get(thread)
+    return lost is not None and time.monotonic() - lost.ended_at > waiting_threads.STALL_SECONDS
+
+
+@contextmanager
+def observe_request(observer: RequestObserver | None, expected: Attempt | None) -> Iterator[None]:
+    """Run one request of the contender, whose first transaction reserves the objects of `expected`.
+
+    Neither a conflict nor a reservation of this request affects the contender's next request.
+    """
+    contender = _current_contender()
+    try:
+        if observer is not None:
+            _observers[contender] = observer
+        if expected is not None:
+            _lost[contender] = expected._replace(ended_at=time.monotonic())
+        yield
+    finally:
+        _observers.pop(contender, None)
+        _lost.pop(contender, None)
+        if (held := _held.get(contender)) is not None:
+            held.release()
+
+
+def find_observer() -> RequestObserver | None:
+    return _observers.get(_current_contender()) if _observers else None
+
+
+def count_lost_attempts() -> int:
+    """Return how many attempts the contender's current transaction has lost."""
+    held = _held.get(_current_contender())
+    return 0 if held is None else held.attempt.lost_count
 
 
 def holds_reservation(contender: object) -> bool:
@@ -175,54 +242,87 @@ def record_lost_attempt(cluster: Cluster, objects: Objects, began_at: float, end
     contender = _current_contender()
     if (held := _held.get(contender)) is not None:
         began_at = max(began_at, held.acquired_at)
-    earlier = _lost.get(contender) or held or _LostAttempt({}, 0.0, 0.0)
+    seconds = ended_at - began_at
+    if (observer := find_observer()) is not None:
+        observer.on_conflict(cluster, objects, seconds)
+    previous = Attempt({}) if held is None else held.attempt
+    earlier = _lost.get(contender, previous)
     before = earlier.objects.get(cluster, {})
     merged = {oid: objects.get(oid, False) or before.get(oid, False) for oid in chain(objects, before)}
-    _lost[contender] = _LostAttempt(
+    _lost[contender] = Attempt(
         {**earlier.objects, cluster: dict(islice(merged.items(), MAX_RESERVED_OIDS))},
-        max(earlier.attempt_seconds, ended_at - began_at),
+        max(earlier.longest_seconds, seconds),
+        seconds,
+        previous.lost_count + 1,
         time.monotonic(),
     )
 
 
 def reserve_for_retry(cluster: Cluster) -> Reservation | None:
-    """Reserve the objects of the contender's lost attempt, if it used `cluster`. Call this before the snapshot.
+    """Reserve the objects of the contender's lost attempt. Call this before each database's snapshot.
 
-    The caller must release the returned reservation when the transaction ends.
+    The first call waits, even if the attempt did not write to `cluster`: a snapshot from before the wait would
+    lack a joint commit that the later snapshots have. Release the reservation when the transaction ends.
     """
-    if not _lost or (lost := _lost.get(contender := _current_contender())) is None:
+    if not (_lost or _held):
         return None
-    is_recent = time.monotonic() - lost.ended_at <= RETRY_WINDOW_SECONDS
-    if is_recent and cluster not in lost.objects:
-        return None
-    _lost.pop(contender, None)
-    outer = _held.get(contender)
-    if not is_recent or (outer is not None and not outer.is_expired) or is_blocking_a_holder():
-        return None
-    reservation = Reservation(lost.objects, lost.attempt_seconds)
-    reservation.acquire()
-    reservation.bind_to_contender()
+    contender, reservation = _current_contender(), None
+    lost, held = _lost.pop(contender, None), _held.get(contender)
+    if (
+        lost is not None
+        and time.monotonic() - lost.ended_at <= RETRY_WINDOW_SECONDS
+        and (held is None or held.is_expired)
+        and not is_blocking_a_holder()
+    ):
+        reservation = held = Reservation(lost)
+        reservation.acquire()
+        reservation.bind_to_contender()
+    if held is not None and held.objects.keys() - {cluster}:
+        try:  # the commits that were waited for in another database may have changed this one, too
+            with suppress(ClusterError):
+                cluster.deliver_latest(DELIVERY_TIMEOUT_SECONDS)
+        except BaseException:
+            if reservation is not None:
+                reservation.release()
+            raise
     return reservation
 
 
 def reserve_for_zodb_retry(cluster: Cluster) -> None:
-    """Like `reserve_for_retry`, if a ZODB connection is beginning a transaction.
+    """Like `reserve_for_retry`, if a ZODB connection is beginning a transaction."""
+    if not (_lost or _held) or ((contender := _current_contender()) not in _lost and contender not in _held):
+        return
+    if (beginning := stack.find_beginning_connection()) is None:
+        return
+    if beginning.others and not stack.is_in_begin():
+        _lost.pop(contender, None)  # too late to wait: the transaction may have read through another connection
+    adapter = beginning.adapter
+    if (reservation := reserve_for_retry(cluster)) is None:
+        return
+    _attach_to_adapter(reservation, adapter)
+    for other in beginning.others:
+        if type(other._normal_storage) is type(adapter):
+            _attach_to_adapter(reservation, other._normal_storage)
+        # A connection to another kind of storage may have begun before the wait.
+        other.newTransaction(None, False)
+
+
+def _attach_to_adapter(reservation: Reservation, adapter: Any) -> None:
+    """Release `reservation` when the transaction of the connection with this MVCC adapter ends.
 
     ZODB does not notify a storage when a transaction without changes ends. However, a connection calls
     `afterCompletion` on its own MVCC adapter, if the adapter has that method, at every commit, abort and close.
     """
-    adapter = stack.find_syncing_adapter() if _lost and _current_contender() in _lost else None
-    if adapter is None or hasattr(adapter, "afterCompletion"):
-        return
-    if (reservation := reserve_for_retry(cluster)) is not None:
 
-        def tpc_begin(transaction: object) -> None:
-            reservation.bind_to_contender()
-            type(adapter).tpc_begin(adapter, transaction)
+    def tpc_begin(transaction: object) -> None:
+        reservation.bind_to_contender()
+        type(adapter).tpc_begin(adapter, transaction)
 
-        def release() -> None:
-            vars(adapter).pop("tpc_begin", None)
-            vars(adapter).pop("afterCompletion", None)
-            reservation.release()
+    def release() -> None:
+        vars(adapter).pop("tpc_begin", None)
+        vars(adapter).pop("afterCompletion", None)
+        reservation.release()
 
-        adapter.tpc_begin, adapter.afterCompletion = tpc_begin, release
+    if "afterCompletion" in vars(adapter):  # of an earlier reservation that has expired
+        adapter.afterCompletion()
+    adapter.tpc_begin, adapter.afterCompletion = tpc_begin, release

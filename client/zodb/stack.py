@@ -213,9 +213,40 @@ _COMMIT_RESOURCES = _Method(
     lambda self: CommittingTransaction(self._resources, self.extension),
     "commits do not wait for the reservations of retries",
 )
-_SYNC: _Method[Any] = _Method(
-    "ZODB.mvccadapter", "MVCCAdapterInstance.sync", lambda self: self, "retries do not reserve their objects"
+_COMMIT = _Method(
+    "transaction._transaction",
+    "Transaction.commit",
+    lambda self: self.status == "Committed",
+    "a commit can raise although it succeeded, if another storage of its thread has failed",
 )
+
+
+class BeginningConnection(NamedTuple):
+    """A ZODB connection's MVCC adapter, and the other open ZODB connections of its transaction manager."""
+
+    adapter: Any
+    others: list[Any]
+
+
+def _describe_beginning(self: Any) -> BeginningConnection:
+    manager = getattr(self.transaction_manager, "manager", self.transaction_manager)
+    registered = [each() for each in manager._synchs.as_weakref_list()]
+    others = [
+        each for each in registered if each is not self and getattr(each, "_normal_storage", None) is not None
+    ]
+    return BeginningConnection(self._normal_storage, others)
+
+
+_NEW_TRANSACTION = _Method(
+    "ZODB.Connection", "Connection.newTransaction", _describe_beginning, "retries do not reserve their objects"
+)
+_MANY_CONNECTIONS = "a retry with several connections does not reserve its objects"
+_BEGIN = _Method("transaction._manager", "TransactionManager.begin", lambda: True, _MANY_CONNECTIONS)
+_REGISTER = _Method("transaction._manager", "TransactionManager.registerSynch", lambda: False, _MANY_CONNECTIONS)
+_ENDINGS = [
+    _Method("transaction._transaction", name, lambda: True, "inherited connections fail in a forked child")
+    for name in ("Transaction.commit", "Transaction.abort")
+]
 
 
 def find_committing_transaction() -> CommittingTransaction | None:
@@ -223,9 +254,51 @@ def find_committing_transaction() -> CommittingTransaction | None:
     return _find(_COMMIT_RESOURCES)
 
 
-def find_syncing_adapter() -> Any:
-    """Return the MVCC adapter of the ZODB connection that is beginning a transaction in this thread, or None."""
-    return _find(_SYNC)
+def is_after_commit() -> bool:
+    """Return whether this thread is notifying connections of a commit that has succeeded."""
+    return bool(_find(_COMMIT))
+
+
+def is_notifying_connections() -> bool:
+    """Return whether a transaction manager is telling all its connections that a transaction begins or ends."""
+    return bool(_find(_BEGIN, _REGISTER, *_ENDINGS))
+
+
+def find_beginning_connection() -> BeginningConnection | None:
+    """Return the ZODB connection that is beginning a transaction in this thread, or None."""
+    return _find(_NEW_TRANSACTION)
+
+
+def is_in_begin() -> bool:
+    """Return whether all connections of a transaction manager are beginning, instead of one joining late."""
+    return bool(_find(_BEGIN, _REGISTER))
+
+
+# ---- finalizers and signal handlers -----------------------------------------------------------------------------
+
+#: The modules that hold a lock without which no object can be loaded.
+_CACHE_MODULES = frozenset({"raftstorage.client.cache.memory", "raftstorage.client.storage.readahead"})
+#: The modules that hold a lock without which no invalidation can be delivered.
+_DELIVERY_MODULES = _CACHE_MODULES | {
+    "raftstorage.client.cluster.invalidations",
+    "raftstorage.client.storage.oids",
+}
+#: The methods that hold a connection's lock, which a delivery needs too, while they take a snapshot.
+_SNAPSHOT_TAKERS = frozenset({"MVCCAdapterInstance.poll_invalidations", "_InvalidationSnapshot.advance"})
+
+
+def is_interrupting_cache() -> bool:
+    """Return whether the caller is a finalizer or a signal handler that has interrupted the record cache."""
+    return not _CACHE_MODULES.isdisjoint([frame.f_globals.get("__name__") for frame in _list_frames()])
+
+
+def is_interrupting_delivery() -> bool:
+    """Return whether the caller has interrupted code of its own thread for which a delivery would have to wait."""
+    frames = _list_frames()
+    return (
+        not _DELIVERY_MODULES.isdisjoint([frame.f_globals.get("__name__") for frame in frames])
+        or len([frame for frame in frames if frame.f_code.co_qualname in _SNAPSHOT_TAKERS]) > 1
+    )
 
 
 # ---- databases --------------------------------------------------------------------------------------------------

@@ -53,6 +53,8 @@ class _Reservation:
     Attributes:
         bit: A power of two that no other reservation in the queue has.
         deadline: When the reservation is removed, whether it is queued or holding.
+        stall_seconds: See `Reserve.stall_ms`.
+        held_since: When the reservation began to hold its objects.
         reply: Responds to the request that is waiting for the grant, if there is such a request.
         blockers: The bits of the overlapping reservations with a lower ticket. A mask needs about as much memory
             as one oid, whereas the sets of a full queue would need as much as all of MAX_RESERVATIONS.
@@ -70,6 +72,8 @@ class _Reservation:
     deadline: float
     reply: Reply | None = None
     is_holding: bool = False
+    stall_seconds: float = 0.0
+    held_since: float = 0.0
     blockers: int = 0
 
     @property
@@ -123,7 +127,9 @@ class ReservationQueue:
     def reserve(self, owner: object, request: pb.Reserve, reply: Reply, now: float) -> None:
         """Queue a reservation for session `owner`, or wait for the grant of one that was only queued."""
         entry = self.entries.get(request.id)
-        if entry is None and self._policy.max_hold_seconds and not self._usage.reaches(MAX_RESERVATIONS):
+        # An attempt that outlasts its hold would stop the other writers, and then lose against them.
+        can_win = request.attempt_ms / 1000 < self._policy.max_hold_seconds
+        if is_new := entry is None and can_win and not self._usage.reaches(MAX_RESERVATIONS):
             entry = self._add(owner, request, now)
         if entry is None or entry.owner is not owner or entry.reply is not None or entry.is_holding:
             self._policy.events["refused"] += 1
@@ -131,8 +137,10 @@ class ReservationQueue:
         elif request.queue_only:
             reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket)))
         else:
-            entry.reply = reply
+            entry.reply, entry.stall_seconds = reply, request.stall_ms / 1000
             self.grant_ready(now)
+            if is_new and entry.stall_seconds:  # a repeated request waits for the next tick, so it cannot spin
+                self._report_stalls([entry], now)
 
     def release(self, reservation_id: bytes, now: float) -> None:
         """End a reservation. Does nothing if it is unknown."""
@@ -153,7 +161,7 @@ class ReservationQueue:
             if entry.reply is None or entry.blockers:
                 continue
             if not entry.is_holding:
-                entry.is_holding, entry.deadline = True, now + entry.hold_seconds
+                entry.is_holding, entry.held_since, entry.deadline = True, now, now + entry.hold_seconds
             if entry.is_for_vote or not (
                 self._is_being_written(entry.written) or self._is_being_written(entry.checked)
             ):
@@ -173,6 +181,23 @@ class ReservationQueue:
                 self._policy.events["timed_out"] += 1
                 self._policy.observe_wait(now - entry.queued_at)
         self._remove(overdue, now)
+        self._report_stalls(self.entries.values(), now)
+
+    def _report_stalls(self, waiters: Collection[_Reservation], now: float) -> None:
+        """Respond to the `waiters` that one holder has blocked for their `stall_seconds`. They stay queued."""
+        shortest = min((each.stall_seconds for each in waiters if each.reply and each.stall_seconds), default=0)
+        if not shortest:
+            return
+        slow_bits = sum(
+            each.bit for each in self.entries.values() if each.is_holding and now - each.held_since >= shortest
+        )
+        for entry in sorted(self.entries.values(), key=lambda each: each.ticket) if slow_bits else ():
+            if entry.blockers & slow_bits:
+                slow_bits |= entry.bit  # whoever waits for this entry also waits for the holder
+        for entry in waiters:
+            if entry.reply is not None and entry.stall_seconds and entry.blockers & slow_bits:
+                reply, entry.reply = entry.reply, None
+                reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket, is_stalled=True)))
 
     def on_session_closed(self, owner: object, now: float) -> None:
         self._remove([each for each in self.entries.values() if each.owner is owner], now)
