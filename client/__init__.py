@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     )
     from .storage import ClientStorage
     from .storage.prefetch import prefetch
+    from .wsgi import ReservationMiddleware
 
 __version__ = SOFTWARE_VERSION
 
@@ -104,6 +105,7 @@ __all__ = [
     "QuotaExceeded",
     "ReadConflictError",
     "RecordTooLarge",
+    "ReservationMiddleware",
     "RevertRefused",
     "StateLoadError",
     "StepFailed",
@@ -132,6 +134,7 @@ def __getattr__(name: str) -> Any:
         "BackupStorage": ".backup.storage",
         "ClientStorage": ".storage",
         "MemoryStorage": ".memory",
+        "ReservationMiddleware": ".wsgi",
         "prefetch": ".storage.prefetch",
         **dict.fromkeys(("StepFailed", "StepState", "Steps", "migrate", "step_states"), ".migrations"),
     }.get(name, ".objects")
