@@ -399,3 +399,11 @@ groups:
         annotations:
           summary: The application {{ $labels.instance }} cannot reach any node of {{ $labels.storage }}.
           runbook: docs/operations/alerts.md#raftstorageclientcutoff
+
+      - alert: RaftStorageClientLeaderUnreachable
+        expr: raftstorage_client_leader_unreachable > 0 unless raftstorage_client_cut_off > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The application {{ $labels.instance }} cannot reach a leader of {{ $labels.storage }}, and cannot commit.
+          runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable

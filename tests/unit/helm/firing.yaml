@@ -326,6 +326,9 @@ tests:
       - {series: 'raftstorage_pack_done{job="objects", instance="b"}', values: '0+10x60'}
       - {series: 'raftstorage_node_snapshot_failures_total{job="objects", instance="a", event="serve"}', values: '0+1x60'}
       - {series: 'raftstorage_client_cut_off{job="shop", instance="x", storage="main"}', values: '0x10 1x10'}
+      - {series: 'raftstorage_client_leader_unreachable{job="shop", instance="x", storage="main"}', values: '0x10 1x10'}
+      - {series: 'raftstorage_client_cut_off{job="shop", instance="y", storage="main"}', values: '0x20'}
+      - {series: 'raftstorage_client_leader_unreachable{job="shop", instance="y", storage="main"}', values: '0x10 1x10'}
       - {series: 'raftstorage_site_behind_seconds{job="objects", instance="a"}', values: '0+300x60'}
       - {series: 'raftstorage_site_behind_seconds{job="objects", instance="b"}', values: '900+300x60'}
       - {series: 'raftstorage_site_untold{job="objects", instance="a"}', values: '1x60'}
@@ -429,6 +432,13 @@ tests:
             exp_annotations:
               summary: The application x cannot reach any node of main.
               runbook: docs/operations/alerts.md#raftstorageclientcutoff
+      - alertname: RaftStorageClientLeaderUnreachable
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: critical, job: shop, instance: y, storage: main}
+            exp_annotations:
+              summary: The application y cannot reach a leader of main, and cannot commit.
+              runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable
 
   - name: the blob tier fails
     interval: 1m

@@ -54,6 +54,7 @@ tests:
       - {series: 'raftstorage_copy_incomplete{job="objects", instance="c", copy="nightly"}', values: '0x80'}
       - {series: 'raftstorage_copy_missing{job="objects", instance="c", copy="nightly"}', values: '0x80'}
       - {series: 'raftstorage_client_cut_off{job="shop", instance="x", storage="main"}', values: '0x80'}
+      - {series: 'raftstorage_client_leader_unreachable{job="shop", instance="x", storage="main"}', values: '0x40 1 0x39'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
       - {expr: 'count(count_over_time(ALERTS{alertstate="pending"}[40m])) > bool 0', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
