@@ -123,6 +123,8 @@ def run_client(name: str) -> None:
         threads = [threading.Thread(target=repeat, args=each) for each in (("write", _write), ("read", _read))]
         for thread in threads:
             thread.start()
+        while not stop.wait(0.1):  # another thread may receive the signal, which would not interrupt `join`
+            pass
         for thread in threads:
             thread.join()
 
