@@ -17,12 +17,13 @@ from .csv_rows import MAX_HEADER_ROW, find_header, split_rows
 from .dump import Dump, prepare_dump
 from .notation import Notation, find_day_orders, find_decimal_separators, is_ambiguous_number
 from .records import Loader, References
-from .schema import attribute_types, split_optional
+from .schema import UNKNOWN, attribute_types, split_optional
 from .spreadsheet import escape, unescape
 from .text import File, needs_byte_order_mark, read_text, write_text
 from .values import Formatted
 
 DELIMITERS = ",;\t|"
+NUMBER_TYPES = (int, float, Decimal)
 #: Excel's optional first line, which names the delimiter.
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(?=[\r\n])', re.IGNORECASE)
 _NEEDS_QUOTES = re.compile(f'[{DELIMITERS}"\r\n]')
@@ -78,17 +79,12 @@ def _format_records(dump: Dump, decimal: str, *, escape_text: bool) -> Iterator[
     for cls, record in dump.records:
         types, row = attribute_types(cls), {}
         for name, value in record.items():
-            is_text = isinstance(value, str) and not isinstance(value, Formatted)
-            cell = _format_cell(value)
-            if is_text and escape_text and (value or types.get(name) is not str):
-                cell = escape(cell)
-            elif isinstance(value, float | Formatted) and ":" not in cell:  # A time keeps its decimal point.
-                cell = cell.replace(".", decimal)
-                if name not in has_fraction:
-                    if is_ambiguous_number(cell):  # 1.234 could be read as 1234, but 01.234 cannot.
-                        cell = f"-0{cell[1:]}" if cell.startswith("-") else f"0{cell}"
-                    if find_decimal_separators([cell]):
-                        has_fraction.add(name)
+            cell = _format_cell(value, types.get(name), decimal, escape_text=escape_text)
+            if name not in has_fraction and _has_decimal_separator(value):
+                if is_ambiguous_number(cell):
+                    cell = _add_leading_zero(cell)
+                if find_decimal_separators([cell]):
+                    has_fraction.add(name)
             row[name] = cell
         yield [row.get(name, "") for name in dump.names]
 
@@ -106,8 +102,21 @@ def _format_row(cells: Iterable[str], delimiter: str) -> str:
     return (delimiter.join(quoted) or '""') + "\r\n"
 
 
-def _format_cell(value: Any) -> str:
-    return "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+def _format_cell(value: Any, hint: Any, decimal: str, *, escape_text: bool) -> str:
+    cell = "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+    if _has_decimal_separator(value):
+        return cell.replace(".", decimal)
+    is_text = isinstance(value, str) and not isinstance(value, Formatted)
+    return escape(cell) if is_text and escape_text and (value or hint is not str) else cell
+
+
+def _has_decimal_separator(value: Any) -> bool:
+    return isinstance(value, float | Formatted) and ":" not in str(value)  # A time keeps its decimal point.
+
+
+def _add_leading_zero(number: str) -> str:
+    """Return 01.234 for 1.234, which could be read as 1234."""
+    return f"-0{number[1:]}" if number.startswith("-") else f"0{number}"
 
 
 def load_csv(
@@ -152,9 +161,7 @@ def load_csv(
         TypeError: `update` is true, but the collection has no key.
     """
     _require_valid_options(delimiter, decimal)
-    loader = Loader(
-        collection, types, references, columns, update=update, has_text_cells=True, is_escaped=escape_text
-    )
+    loader = Loader(collection, types, references, columns, update=update)
     text = read_text(file, encoding)
     if not text.strip():
         return 0
@@ -180,12 +187,26 @@ def load_csv(
                 for position, name in names.items()
             }
             records.append((f"row {number}", record))
-    notations = _find_notations(records, {name: loader.value_type(name) for name in names.values()})
-    parsers = {
-        name: loader.parser(name, Notation(decimal or found.decimal, found.is_day_first, date_format), where)
-        for name, found in notations.items()
-    }
-    return loader.load(records, parsers)
+    value_types = {name: loader.value_type(name) for name in names.values()}
+    notations = _find_notations(records, value_types, Notation(decimal, date_format=date_format))
+
+    def matches_dump(name: str, cell: str | None, value: Any, cls: type) -> bool:
+        if value is UNKNOWN:
+            return not cell
+        hint = attribute_types(cls).get(name)
+        for point in ".," if _has_decimal_separator(value) else ".":
+            text = _format_cell(value, hint, point, escape_text=escape_text)
+            is_ambiguous = _has_decimal_separator(value) and is_ambiguous_number(text)
+            if is_ambiguous and cell == _add_leading_zero(text):
+                return True
+            if cell == _read_cell(text, loader.types[name], is_escaped=escape_text):
+                # In a column of numbers, 1.234 is an edit of 1.234 unless the point is the decimal separator.
+                is_known = notations[name].decimal == point and not notations[name].is_decimal_assumed
+                return not is_ambiguous or is_known or value_types[name] not in NUMBER_TYPES
+        return False
+
+    parsers = {name: loader.parser(name, notation, where) for name, notation in notations.items()}
+    return loader.load(records, parsers, matches_dump)
 
 
 def _require_valid_options(delimiter: str | None, decimal: str | None) -> None:
@@ -232,15 +253,24 @@ def _read_cell(cell: str, hint: Any, *, is_escaped: bool) -> str | None:
     return "" if split_optional(hint) in ((str, False), (bytes, False)) else None
 
 
-def _find_notations(records: list[tuple[str, dict[str, Any]]], types: Mapping[str, Any]) -> dict[str, Notation]:
-    """Return the conventions that each column's values show, or else those that all other columns agree on."""
+def _find_notations(
+    records: list[tuple[str, dict[str, Any]]], types: Mapping[str, Any], stated: Notation
+) -> dict[str, Notation]:
+    """Return each column's conventions: those `stated`, those of its values, or those of all other columns."""
     decimals: dict[str, list[str]] = {}
     orders: dict[str, list[bool]] = {}
     for name, cls in types.items():
         cells = dict.fromkeys(record[name].strip() for _, record in records if record[name])
-        decimals[name] = find_decimal_separators(cells) if cls in (int, float, Decimal) else []
+        decimals[name] = find_decimal_separators(cells) if cls in NUMBER_TYPES else []
         orders[name] = find_day_orders(cells) if cls in (date, datetime) else []
-    return {name: Notation(_choose(decimals, name), _choose(orders, name)) for name in types}
+    return {
+        name: stated._replace(
+            decimal=stated.decimal or _choose(decimals, name),
+            is_day_first=_choose(orders, name),
+            is_decimal_assumed=not (stated.decimal or decimals[name]),
+        )
+        for name in types
+    }
 
 
 def _choose(evidence: Mapping[str, list[Any]], name: str) -> Any:

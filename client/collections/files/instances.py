@@ -77,6 +77,11 @@ def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -
             raise _read_only_error(cls, name) from error
 
 
+def has_value(held: Any, value: Any, format_value: Formatter) -> bool:
+    """Return whether `held` is `value`, apart from the types of its containers and what a dump omits."""
+    return held is value or held == value or _conform(value, held, format_value) is held
+
+
 def _is_declared(cls: type, name: str) -> bool:
     """Return whether the class has a descriptor or an annotation for an attribute."""
     if dataclasses.is_dataclass(cls):  # An `InitVar` has an annotation, but is only an argument.

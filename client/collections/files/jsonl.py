@@ -12,6 +12,7 @@ from ..errors import InvalidFile
 from .dump import prepare_dump
 from .notation import JSON_NOTATION
 from .records import Loader, References
+from .schema import UNKNOWN
 from .text import File, read_text, write_text
 from .values import Parser, parse_json
 
@@ -79,7 +80,12 @@ def load_jsonl(
     """
     loader = Loader(collection, types, references, columns, update=update)
     parsers: dict[str, Parser] = {}
-    return loader.load(_read_records(read_text(file, encoding), loader, parsers), parsers)
+    return loader.load(_read_records(read_text(file, encoding), loader, parsers), parsers, _matches_dump)
+
+
+def _matches_dump(name: str, cell: Any, value: Any, cls: type) -> bool:
+    # Unlike `==`, `repr` distinguishes true from 1, and 1.50 from 1.5.
+    return value is not UNKNOWN and repr(parse_json(json.dumps(value))) == repr(cell)
 
 
 def _read_records(text: str, loader: Loader, parsers: dict[str, Parser]) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -54,11 +54,14 @@ class Notation(NamedTuple):
         decimal: The decimal separator.
         is_day_first: Whether 01/02/2024 is in February.
         date_format: A `strptime` format that is tried first.
+        is_decimal_assumed: Whether only other columns show `decimal`. It then cannot choose between two readings,
+            because one file may have both localized amounts and coordinates that a program wrote.
     """
 
     decimal: str | None = None
     is_day_first: bool | None = None
     date_format: str | None = None
+    is_decimal_assumed: bool = False
 
 
 #: The notation of values inside JSON, which no argument changes. It is recognized by its identity.
@@ -99,6 +102,8 @@ def parse_number(text: str, notation: Notation, *, is_integer: bool) -> Decimal:
             raise ValueError("a spreadsheet has shortened it, so digits may be lost. Format the column as text")
         if not (found := [number for number in found if number == number.to_integral_value()]):
             raise ValueError("it is not an integer")
+    if notation.is_decimal_assumed:
+        parse_number(text, Notation(), is_integer=is_integer)  # raises if the other separator gives another number
     if len(set(found)) > 1:
         raise ValueError(f'it can mean {found[0]} or {found[1]}. Pass decimal="." or decimal=","')
     return found[0]

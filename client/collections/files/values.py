@@ -32,6 +32,7 @@ from .notation import (
     MAX_VALUE_CHARACTERS,
     Notation,
     format_duration,
+    is_ambiguous_number,
     parse_datetime,
     parse_duration,
     parse_number,
@@ -257,6 +258,15 @@ def _make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], 
     raise TypeError(f"its type {cls.__name__} is not supported. Pass another type in types=")
 
 
+def list_readings(cell: Any, likely: type) -> list[Any]:
+    """Return the values that `cell` can mean, in any plain type and in the type `likely`."""
+    found = []
+    for cls in {likely, int, float, Decimal, *_TEXT_PARSERS}:
+        with suppress(ValueError, TypeError, ArithmeticError):
+            found.append(_make_parser(cls, Notation(), {}, MAX_DEPTH)(cell))
+    return found
+
+
 def _plain_json(value: Any) -> Any:
     """Return a JSON value as `json.loads` does by default."""
     if isinstance(value, list):
@@ -321,6 +331,8 @@ def _parse_number(cls: type, notation: Notation, value: Any) -> Any:
         raise ValueError("it is not a number")
     if notation is JSON_NOTATION and "," in str(value):
         raise ValueError("a number in JSON cannot contain a comma")
+    if notation is JSON_NOTATION and cls is int and isinstance(value, str) and is_ambiguous_number(value.strip()):
+        raise ValueError("its point may separate thousands. Write the integer without a point")
     return cls(parse_number(str(value).strip(), notation, is_integer=cls is int))
 
 

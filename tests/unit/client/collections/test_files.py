@@ -184,7 +184,7 @@ def test_files_as_people_save_them(invoices, data, options):
         ("total\n1.234", {"decimal": "."}, "1.234"),
         ("total\n1.234", {"decimal": ","}, "1234"),
         ("total;note\n1.234;\n0,5;", {}, "1234"),
-        ("total;number\n1,234;1.000.000", {}, "1.234"),
+        ("total;number\n1,234;1.000.000", {"decimal": ","}, "1.234"),
         ('total\n"12,34,567.5"', {}, "1234567.5"),
     ],
 )

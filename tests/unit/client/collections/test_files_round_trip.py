@@ -109,10 +109,11 @@ def test_an_ordered_mapping_can_be_reordered(connection):
     assert list(reload(connection, OrderedDict(a=0, b=0), dict, ('"a": 0, "b"', '"b": 0, "a"'))) == ["b", "a"]
 
 
-@pytest.mark.parametrize(("value", "hint"), [([Decimal(1), NOON], PersistentList), ({7: NOON}, PersistentMapping)])
-def test_a_container_that_becomes_persistent_keeps_its_unedited_items(connection, value, hint):
-    found = reload(connection, value, hint)
-    assert (type(found), found) == (hint, value)
+@pytest.mark.parametrize(("cls", "hint"), [(list, PersistentList), (dict, PersistentMapping)])
+def test_an_edited_container_that_becomes_persistent_keeps_its_unedited_items(connection, cls, hint):
+    old, new = (cls([(7, NOON), (Decimal(1), number)]) for number in (777, 888))
+    found = reload(connection, old, hint, ("777", "888"))
+    assert (type(found), found) == (hint, new)
 
 
 def test_a_duration_does_not_depend_on_the_decimal_context(connection):
