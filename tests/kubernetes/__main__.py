@@ -17,6 +17,7 @@ from tests.e2e.charts import pinned_helm
 from tests.kubernetes import binaries, images
 from tests.kubernetes.checks import CHECKS
 from tests.kubernetes.machine import KUBELET_SYSCTLS
+from tests.support.downloads import download_tool
 
 CGROUPS = Path("/sys/fs/cgroup")
 
@@ -29,7 +30,7 @@ def main(
     base: Annotated[str, typer.Option(help="The base image. Default: Debian 12 with Python, built here.")] = "",
     image: Annotated[
         Path | None,
-        typer.Option(help="Use this image archive, such as CACHE/raftstorage.tar, instead of building."),
+        typer.Option(help="Use this image archive, such as CACHE/raftstorage.tar, and the other images in CACHE."),
     ] = None,
 ) -> None:
     """Start Kubernetes in separate Linux namespaces, install the chart, and check its guarantees.
@@ -45,14 +46,22 @@ def main(
     cache.mkdir(parents=True, exist_ok=True)
     programs = binaries.install(cache)
     archives = [images.pause(cache), image.absolute() if image else images.product(cache, base)]
+    for check, build in (("plone", images.plone), ("upgrade", images.previous)):
+        if check in (names or CHECKS):
+            archive = cache / f"{check}.tar"
+            if not (image and archive.is_file()):
+                build(archive, base)
+            archives.append(archive)
     sysctls = _read_sysctls()
     with tempfile.TemporaryDirectory(dir=cache, prefix="run-") as directory:
         helms = Path(directory, "bin")
         helms.mkdir()
         (helms / "helm").symlink_to(pinned_helm(4))
         (helms / "helm3").symlink_to(pinned_helm(3))
+        if "alerts" in (names or CHECKS):
+            (helms / "prometheus").symlink_to(download_tool("prometheus.py") / "prometheus")
         os.environ["PATH"] = f"{helms}:{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        arguments = [directory, *map(str, archives), *(names or CHECKS)]
+        arguments = [directory, os.pathsep.join(map(str, archives)), *(names or CHECKS)]
         try:
             status = _run_in_namespaces([sys.executable, "-m", "tests.kubernetes.runner", *arguments])
         finally:

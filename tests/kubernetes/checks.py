@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from tests.kubernetes import features, operations, recovery
+from tests.kubernetes import alerts, features, operations, outside, plone, recovery
 
-#: These checks run first and alone, because they change the DNS server or measure waits.
+#: These checks run first and alone, because they change the DNS server, measure waits or need both cores.
 EXCLUSIVE = {
     "connect": operations.check_connect,
     "dns-cache": operations.check_dns_cache,
+    "plone": plone.check_plone,
 }
-#: The two lanes then run concurrently. Only the first lane changes `objects`; the second installs other releases.
+#: The lanes then run concurrently. Only the first lane changes `objects`; the others install other releases.
 LANES = (
     {
         "scale": operations.check_scale,
@@ -26,8 +27,12 @@ LANES = (
         "blob-store": features.check_blob_store,
         "backup-volume": recovery.check_backup_volume,
         "reinstall": operations.check_reinstall,
+        "restore": recovery.check_restore,
+        "upgrade": features.check_upgrade,
+        "outside": outside.check_outside,
     },
+    {"alerts": alerts.check_alerts},
 )
-CHECKS = EXCLUSIVE | LANES[0] | LANES[1]
+CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2]
 #: The checks that need the S3 server.
-WITH_OBJECT_STORE = {"backup", "databases", "blob-store"}
+WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "alerts"}

@@ -1,4 +1,4 @@
-"""The container images that the pods need, as archives: RaftStorage, and a pause image for the pod's network."""
+"""The container images that the pods need, as archives: RaftStorage, Plone and a pause image."""
 
 from __future__ import annotations
 
@@ -10,8 +10,11 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-FILE = ROOT / "ops" / "image" / "Containerfile"
 NAME = "docker.io/library/raftstorage:0.3.0"
+PLONE_NAME = "docker.io/library/plone-site:1"
+PLONE = ROOT / "helm" / "examples" / "plone"
+#: The commit of the release from which the check `upgrade` starts, and the tag of its image.
+PREVIOUS, PREVIOUS_TAG = "5cdf5d03", "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
@@ -41,14 +44,47 @@ def pause(cache: Path) -> Path:
 def product(cache: Path, base: str) -> Path:
     """Build the image from the Containerfile. `base` is the base image; the default is Debian 12 with Python."""
     archive = cache / "raftstorage.tar"
-    wheels = cache / "wheelhouse"
-    (written,) = re.findall(r"pip wheel -w wheelhouse (.+)", FILE.read_text())
-    options = written.replace("'", "").split()
-    for old in (ROOT / "build" / "lib", wheels):
-        shutil.rmtree(old, ignore_errors=True)
-    _run(sys.executable, "-m", "pip", "wheel", "-q", "-w", str(wheels), *options)
-    _build(FILE, wheels, NAME, archive, f"--build-arg=PYTHON={base or _debian(cache)}")
+    _build_product(ROOT, cache / "wheelhouse", NAME, archive, base)
     return archive
+
+
+def _build_product(checkout: Path, wheels: Path, name: str, archive: Path, base: str) -> None:
+    file = checkout / "ops" / "image" / "Containerfile"
+    (written,) = re.findall(r"pip wheel -w wheelhouse (.+)", file.read_text())
+    options = written.replace("'", "").split()
+    for old in (checkout / "build" / "lib", wheels):
+        shutil.rmtree(old, ignore_errors=True)
+    _run(sys.executable, "-m", "pip", "wheel", "-q", "-w", str(wheels), *options, directory=checkout)
+    _build(file, wheels, name, archive, f"--build-arg=PYTHON={base or _debian(archive.parent)}")
+
+
+def plone(archive: Path, base: str) -> None:
+    """Build the image of the Plone example, with the commands in its Containerfile."""
+    cache = archive.parent
+    (written,) = re.findall(r"pip wheel -w \S+ (.+)", (PLONE / "Containerfile").read_text())
+    with tempfile.TemporaryDirectory(dir=cache) as name:
+        context = shutil.copytree(PLONE, Path(name, "plone"), ignore=shutil.ignore_patterns("wheels"))
+        shutil.rmtree(ROOT / "build" / "lib", ignore_errors=True)
+        _run(sys.executable, "-m", "pip", "wheel", "-q", "-w", str(context / "wheels"), *written.split())
+        python = f"--build-arg=PYTHON={base or _debian(cache)}"
+        _build(context / "Containerfile", context, PLONE_NAME, archive, python)
+
+
+def previous(archive: Path, base: str) -> None:
+    """Build the image of the previous release from its own Containerfile."""
+    with tempfile.TemporaryDirectory(dir=archive.parent) as name:
+        checkout = extract_previous(Path(name))
+        _build_product(
+            checkout, checkout / "wheelhouse", f"{NAME.rpartition(':')[0]}:{PREVIOUS_TAG}", archive, base
+        )
+
+
+def extract_previous(directory: Path) -> Path:
+    """Extract the files of the previous release into `directory`."""
+    files = subprocess.run(["git", "archive", PREVIOUS], cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
+    directory.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=files, check=True)
+    return directory
 
 
 def _debian(cache: Path) -> str:
@@ -73,5 +109,5 @@ def _build(file: Path, context: Path, name: str, archive: Path | None = None, *o
         _run("buildah", "push", "-q", name, f"docker-archive:{archive}:{name}")
 
 
-def _run(*command: str) -> None:
-    subprocess.run(command, cwd=ROOT, check=True)
+def _run(*command: str, directory: Path = ROOT) -> None:
+    subprocess.run(command, cwd=directory, check=True)

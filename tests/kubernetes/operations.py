@@ -22,18 +22,18 @@ THREE_VOTERS = ["voter"] * 3
 def check_connect(objects: Release) -> None:
     """The commands and the code in the release notes work, and so does every short service name."""
     notes = objects.sh(manual.span("helm get notes"))
+    assert "private key" not in notes, "with the manual's recipe, no Job mounts the nodes' key"
     commands, code = map(textwrap.dedent, re.findall(r"(?:^    .*\n+)+", notes, re.MULTILINE)[:2])
     output = objects.sh(commands)
     assert "committed and read back" in output and "healthy" in output, output
     script = f"""{code}
-storages = [db.storage, {manual.span("ClientStorage(")}]
-storages += [ClientStorage(f"objects-raftstorage{{suffix}}:7441", tls="/tls") for suffix in ("", "-read")]
-for storage in storages[1:]:
+for suffix in ("", "-write", "-read"):
+    storage = ClientStorage(f"objects-raftstorage{{suffix}}:7441", tls="/tls")
     with ZODB.DB(storage).transaction() as connection:
         connection.root()["greeting"] = connection.root()["greeting"]
 print(db.open().root()["greeting"])
 """
-    assert "hello" in objects.run_pod(objects.application_pod(script))
+    assert "hello" in objects.run_pod(objects.application_pod(script, "checks-tls"))
 
 
 def check_dns_cache(objects: Release) -> None:

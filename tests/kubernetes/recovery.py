@@ -7,7 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
+import pytest
 import yaml
+from raftstorage.client import ClientDisconnected
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.proto.transport.tls import client_access
 
 from tests.kubernetes import manual
 from tests.kubernetes.api import Object
@@ -51,45 +55,122 @@ def _run_job(objects: Release, name: str = "backup-now") -> None:
     objects.sh(command)
 
 
-def restore(objects: Release, name: str, pod: Object, **options: str) -> object:
-    """Restore into a new release, after `helm test`, and return the value that was restored."""
+def restore(objects: Release, name: str, values: Object) -> object:
+    """Install a release with these `restore` values, and return the value that was restored."""
     restored = Release(objects.machine, name)
-    restored.install(voters=1)
-    assert "the database is still empty" in restored.test()
-    pod["metadata"]["name"] += f"-{name}"
-    restored.run_pod(pod)
-    with restored.root(**options) as root:
+    restored.install(values={"restore": values}, voters=1)
+    restored.job_log(_restore_job(restored))
+    with restored.root() as root:
         value = root["state"]
     restored.uninstall()
     return value
 
 
+def _restore_job(release: Release) -> str:
+    labels = f"app.kubernetes.io/instance={release.name},app.kubernetes.io/component=restore"
+    return release.sh(f"kubectl get job -l {labels} -o jsonpath='{{.items[0].metadata.name}}'")
+
+
+def backup_values(folder: str, **more: object) -> Object:
+    """Return the manual's `backup` values for another folder of the bucket."""
+    return dict(manual.manifest("keep: 7d")["backup"]) | {"to": f"s3://backups/{folder}"} | more
+
+
+def wait_for_backup(release: Release) -> None:
+    """Wait until the release's backup has the latest transaction of every database."""
+
+    def is_saved() -> bool:
+        databases = Catalog(release.service(), client_access(release.directory / "certs/reader")).list().databases
+        return all(any(copy.tid == each.last_tid for copy in each.copies) for each in databases)
+
+    eventually(is_saved, f"the backup of {release.name}")
+
+
+def _now() -> str:
+    return datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")
+
+
+def check_restore(objects: Release) -> None:
+    """A release is deleted with its volumes, and restored by values alone from an encrypted backup."""
+    release = Release(objects.machine, "lost")
+    values = manual.manifest("databases: [")
+    backup = backup_values("lost", follow=True, encryptionSecretName="encryption")
+
+    def write(state: str, *names: str) -> None:
+        for name in names:
+            with release.root(storage=name) as root:
+                root["state"] = state
+
+    def read(*names: str) -> list[str]:
+        states = []
+        for name in names:
+            with release.root(storage=name) as root:
+                states.append(root["state"])
+        return states
+
+    release.install(values=values | {"backup": backup})
+    release.raftstorage("database create unlisted")
+    write("good", "shop", "blog", "unlisted")
+    good = _now()
+    write("bad", "shop", "blog", "unlisted")
+    wait_for_backup(release)
+    release.delete_with_volumes()
+
+    # The Job cannot start until its key exists, which holds the release in the state before the restore.
+    source = manual.manifest("restore:")["restore"] | {"from": backup["to"], "at": good}
+    values |= {
+        "restore": source | {"encryptionSecretName": "late"},
+        "backup": backup | {"to": "s3://backups/found"},
+    }
+    release.install(values=values | {"databases": ["shop", "blog", "wiki"]})
+    with pytest.raises(ClientDisconnected, match="until it has been restored"):
+        release.open(wait_timeout=5)
+    release.sh(manual.span("secret generic encryption").replace("generic encryption", "generic late"))
+    job = _restore_job(release)
+    assert release.job_result(job) == "Complete"
+    logs = manual.span("-c restore") + ",app.kubernetes.io/instance=lost"
+    assert "restored" in release.sh(logs)
+    assert read("shop", "blog", "unlisted") == ["good"] * 3
+    write("later", "shop", "blog", "wiki")
+
+    release.sh(f"kubectl delete job {job} --cascade=foreground")  # a GitOps tool would create it again
+    release.upgrade()
+    assert release.job_result(job) == "Complete" and "already been restored" in release.sh(logs)
+    assert read("shop", "blog", "wiki") == ["later"] * 3
+
+    later = _now()
+    write("mistake", "shop", "blog")
+    wait_for_backup(release)
+    in_place = manual.span("--in-place", TIME=f"'{later}'").replace("backups/objects", "backups/found")
+    release.toolbox(f"{in_place} --yes")
+    assert read("shop", "blog") == ["later", "mistake"]
+    release.uninstall()
+
+
 def check_backup(objects: Release) -> None:
-    """Make an encrypted backup in S3 with a private CA, test it, restore a point in time, and run a pack."""
+    """Make an encrypted backup in S3 with a private CA, test it, restore a point in time, pack and verify."""
     with objects.root() as root:
         root["state"] = "good"
-    good = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")
+    good = _now()
     with objects.root() as root:
         root["state"] = "bad"
-    values = manual.manifest("secretName: backup-keys")
+    values = {"backup": backup_values("objects")}
     use_private_ca(values["backup"])
-    objects.sh(f"{manual.span('backup keygen')}; {manual.span('secret generic encryption')}")
     values["backup"] |= yaml.safe_load(manual.span("encryptionSecretName: "))
     values["pack"] = {"days": 7, "schedule": "@yearly"}
     objects.upgrade("--set backup.schedule=@yearly --set backup.trial.size=1Gi", values=values)
     _run_job(objects)
     assert "complete up to" in objects.job_log("backup-now")
     _run_job(objects, "try-now")
-    pod = yaml.safe_load(manual.block("name: restore", RELEASE="restored").replace("2026-12-21 10:41", good))
-    (container,) = pod["spec"]["containers"]
-    container["command"] += manual.span("--key-file, ").split(", ")  # a plain backup is refused with a key
-    container["volumeMounts"].append(yaml.safe_load(manual.span("mountPath: /encryption")))
-    pod["spec"]["volumes"].append(yaml.safe_load(manual.span("{name: key, secret")))
-    assert restore(objects, "restored", pod) == "good"
+    source = manual.manifest("restore:")["restore"] | {"at": good}
+    use_private_ca(source)
+    assert restore(objects, "restored", source) == "good"
     assert "restored in" in objects.job_log("try-now")
     assert "s3://backups/objects" in objects.raftstorage("status")
     objects.sh("kubectl create job pack-now --from=cronjob/objects-raftstorage-pack")
     assert "skipped" not in objects.job_log("pack-now")
+    objects.sh("kubectl create job verify-now --from=cronjob/objects-raftstorage-verify")
+    objects.job_log("verify-now")
 
     # The pod cannot start without its secret, so only the deadline ends the Job.
     objects.upgrade("--set backup.filesSecretName=missing --set backup.activeDeadlineSeconds=2")
@@ -116,13 +197,7 @@ def check_backup_volume(objects: Release) -> None:
     eventually(lambda: "complete up to" in release.sh(log), "the continuous backup")
     release.upgrade("--set backup.follow=false")
 
-    pod = manual.manifest("name: restore", RELEASE="copy")
-    (container,) = pod["spec"]["containers"]
-    del container["env"], container["envFrom"]
-    container["command"][2] = manual.span("backup:/backup").partition("?")[0]
-    container["volumeMounts"].append(yaml.safe_load(manual.span("mountPath: /backup")))
-    pod["spec"]["volumes"].append(yaml.safe_load(manual.span("{name: backup, persistent")))
-    assert restore(release, "copy", pod) == "followed"
+    assert restore(release, "copy", {"from": backup["to"], "volume": backup["volume"]}) == "followed"
 
     run_backup = "kubectl create job saved-now --from=cronjob/saved-raftstorage-backup"
     volume = release.api.call("GET", f"{NAMESPACE}/persistentvolumeclaims/backups")["spec"]["volumeName"]

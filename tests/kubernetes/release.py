@@ -17,6 +17,7 @@ from raftstorage.client import ClientStorage
 
 from tests.kubernetes import manual
 from tests.kubernetes.api import Object
+from tests.kubernetes.images import NAME as IMAGE
 from tests.kubernetes.machine import DOMAIN, SECONDS, Machine, eventually
 from tests.kubernetes.writer import Writer
 
@@ -53,11 +54,17 @@ class Release:
 
     def install(self, options: str = "", *, values: Object | None = None, voters: int = 3) -> None:
         """Issue a certificate with the manual's commands, and install the release with TLS."""
-        self.sh(manual.block("--role peer").replace("objects", self.name))
+        self.issue_certificate()
         tls = manual.span("--set tls.secretName").replace("objects", self.name)
         options = f"{SMALL} {tls} --set replicaCount={voters} {options}"
         self.sh(f"helm install {self.name} helm/raftstorage {options} -f -", stdin=json.dumps(values or {}))
         self.wait_ready(voters)
+
+    def issue_certificate(self, options: str = "") -> None:
+        """Create the secret of the nodes, unless an earlier release of this name has left it."""
+        if self.api.status("GET", f"{NAMESPACE}/secrets/{self.name}-tls") == 404:
+            commands = manual.block("--role peer").replace("objects", self.name)
+            self.sh(commands.replace("--role peer", f"--role peer {options}"))
 
     def upgrade(self, options: str = "", *, values: Object | None = None) -> str:
         command = f"helm upgrade {self.name} helm/raftstorage --reuse-values {options} -f -"
@@ -66,12 +73,22 @@ class Release:
     def uninstall(self) -> None:
         self.sh(f"helm uninstall {self.name} --ignore-not-found")
 
+    def delete_with_volumes(self) -> None:
+        self.uninstall()
+        self.sh(f"kubectl delete pod,pvc -l app.kubernetes.io/instance={self.name}")
+
     def test(self) -> str:
         return self.sh(f"helm test {self.name} --logs")
 
     def raftstorage(self, arguments: str) -> str:
         """Run a command in the first pod."""
         return self.sh(f"kubectl exec {self.fullname}-0 -- raftstorage {arguments} --addresses localhost:7441")
+
+    def toolbox(self, command: str) -> str:
+        """Type a command into the manual's shell, and return the output. The command must succeed."""
+        shell = manual.block("kubectl run toolbox").replace("run toolbox", f"run toolbox-{self.name}")
+        typed = f"{command}; exit\n".replace("objects", self.name)
+        return self.sh(shell.replace("objects", self.name), stdin=typed)
 
     def run_pod(self, manifest: Object) -> str:
         """Create a pod, and return its log. See `pod_log`."""
@@ -153,13 +170,13 @@ class Release:
         """Return the sorted roles of the members."""
         return sorted(each["role"] for each in json.loads(self.raftstorage("member list --json"))["members"])
 
+    def metrics(self, pod: str) -> str:
+        """Return a pod's metrics page."""
+        return fetch(f"http://{self.pods()[pod]['status']['podIP']}:9441/metrics")
+
     def metric(self, pod: str, series: str) -> float:
         """Return the sum of a pod's samples that start with `series`."""
-        url = f"http://{self.pods()[pod]['status']['podIP']}:9441/metrics"
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(url, timeout=SECONDS) as response:
-            samples = re.findall(rf"^{re.escape(series)}\S* (\S+)$", response.read().decode(), re.MULTILINE)
-        return sum(map(float, samples))
+        return sum(map(float, re.findall(rf"^{re.escape(series)}\S* (\S+)$", self.metrics(pod), re.MULTILINE)))
 
     def leader(self) -> str:
         """Return the name of the leader's pod."""
@@ -175,9 +192,9 @@ class Release:
         return f"{pod}.{self.fullname}-peers.default.svc.{DOMAIN}"
 
     def open(self, addresses: str = "", **options: Any) -> ZODB.DB:
-        """Open the database from this process, with the application's certificate."""
+        """Open the database from this process, with a writer's certificate for all databases."""
         return ZODB.DB(
-            ClientStorage(addresses or self.service(), tls=str(self.directory / "certs/shop"), **options)
+            ClientStorage(addresses or self.service(), tls=str(self.directory / "certs/checks"), **options)
         )
 
     @contextmanager
@@ -197,13 +214,28 @@ class Release:
             yield writer
         report(writer)
 
-    def application_pod(self, script: str) -> Object:
-        """Return a pod like the manual's restore pod that runs a Python script with the application's secret."""
-        pod = manual.manifest("name: restore", RELEASE="shop")
-        pod["metadata"]["name"] = "application"
-        (container,) = pod["spec"]["containers"]
-        container.update(command=["python", "-c", script], args=[], envFrom=[])
-        return pod
+    def application_pod(self, script: str, secret: str) -> Object:
+        """Return a pod that runs a Python script, with the certificate in `secret` at /tls."""
+        container = {
+            "name": "application",
+            "image": IMAGE,
+            "command": ["python", "-c", script],
+            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+            "volumeMounts": [{"name": "tls", "mountPath": "/tls"}],
+        }
+        spec = {
+            "restartPolicy": "Never",
+            "securityContext": {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}},
+            "containers": [container],
+            "volumes": [{"name": "tls", "secret": {"secretName": secret}}],
+        }
+        return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": f"application-{self.name}"}, "spec": spec}
+
+
+def fetch(request: str | urllib.request.Request) -> str:
+    """Return the body of an HTTP response. Proxy variables are ignored."""
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=SECONDS) as response:
+        return str(response.read().decode())
 
 
 def report(text: object) -> None:

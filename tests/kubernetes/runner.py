@@ -54,6 +54,8 @@ def install(objects: Release) -> None:
     objects.sh("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
     assert "violates PodSecurity" in objects.sh(f"kubectl run unconfined --image {IMAGE}", fails=True)
     objects.sh(manual.block("certs init") + manual.block("certs issue shop"))
+    objects.sh(manual.block("certs issue shop").replace("writer/shop", "writer").replace("shop", "checks"))
+    objects.sh(f"{manual.span('backup keygen')}; {manual.span('secret generic encryption')}")
     objects.install()
     with objects.root() as root:
         root["greeting"] = "hello"
@@ -72,10 +74,10 @@ def exit_when_stdin_closes() -> None:
     os._exit(1)
 
 
-def main(directory: str, pause_image: str, image: str, *names: str) -> int:
+def main(directory: str, archives: str, *names: str) -> int:
     threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
     with step("start Kubernetes"):
-        objects = Release(Machine(Path(directory), [Path(pause_image), Path(image)]), "objects")
+        objects = Release(Machine(Path(directory), [*map(Path, archives.split(os.pathsep))]), "objects")
     with step("install"):
         install(objects)
     first, *lanes = ([name for name in lane if name in names] for lane in (EXCLUSIVE, *LANES))

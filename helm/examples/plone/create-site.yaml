@@ -1,0 +1,22 @@
+# Creates the site in the empty database `shop`. It changes nothing if the site exists.
+apiVersion: batch/v1
+kind: Job
+metadata: {name: create-site}
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: create-site
+          image: REGISTRY/plone-site:1
+          command: [zconsole, run, /app/etc/zope.conf, /app/etc/create_site.py]
+          env:
+            - {name: PLONE_CLUSTER, value: "objects-raftstorage-write:7441"}
+            - {name: PLONE_DATABASE, value: shop}
+            - {name: ADMIN_PASSWORD, valueFrom: {secretKeyRef: {name: plone-admin, key: password}}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: tls, mountPath: /tls}, {name: data, mountPath: /data}]
+      volumes: [{name: tls, secret: {secretName: shop-tls}}, {name: data, emptyDir: {}}]

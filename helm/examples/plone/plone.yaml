@@ -1,0 +1,54 @@
+# Two Plone pods on the database `shop`. The certificate in `shop-tls` has the role writer/shop.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: plone}
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: plone}
+  template:
+    metadata:
+      labels: {app: plone}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: plone
+          image: REGISTRY/plone-site:1
+          env:
+            - {name: PLONE_CLUSTER, value: "objects-raftstorage-write:7441"}
+            - {name: PLONE_DATABASE, value: shop}
+          ports: [{name: http, containerPort: 8080}]
+          startupProbe:
+            httpGet: {path: /Plone/ok, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 10
+            failureThreshold: 120
+          # These probes do not use the database. During a failover, requests wait in every pod, so that removing
+          # or restarting pods would only make them fail.
+          readinessProbe:
+            tcpSocket: {port: http}
+          livenessProbe:
+            tcpSocket: {port: http}
+            failureThreshold: 6
+          resources:
+            requests: {cpu: 250m, memory: 768Mi}
+            limits: {memory: 2Gi}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts:
+            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tls, secret: {secretName: shop-tls}}
+        # Each pod has its own blob cache. Leave room beyond `blob-cache-size` for uploads and open files.
+        - {name: data, emptyDir: {sizeLimit: 4Gi}}
+        - {name: tmp, emptyDir: {}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: plone}
+spec:
+  selector: {app: plone}
+  ports: [{name: http, port: 8080, targetPort: http}]
