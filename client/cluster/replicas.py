@@ -28,6 +28,7 @@ from raftstorage.client.errors import (
 from raftstorage.client.routing import balancer, retry
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.payload import Body, LargeBody, body_size
+from raftstorage.client.routing.relays import list_routes
 from raftstorage.client.routing.retry import Call, Flow, Signal, Step, StreamLost
 from raftstorage.client.routing.sites import Site, is_successor, is_unrelated, preserves_history
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
@@ -42,8 +43,9 @@ from .catch_up import CatchUp
 from .invalidations import InvalidationQueue
 from .loop import Result
 from .metrics import ConnectionStats, Metrics
+from .paths import Dial
 from .runner import FlowRunner, abort_flow
-from .session import REFUSALS, Connection, Dial, Redirect, dial
+from .session import REFUSALS, Connection, Redirect, dial
 from .site_watcher import OtherSite, SiteWatcher
 
 log = logging.getLogger(__name__)
@@ -127,7 +129,7 @@ class Replicas:
         self._checker: asyncio.TimerHandle | None = None
         self._started = False  # whether the invalidation queue has its starting tid
         self._lagging_since = environment.loop.time()  # last time a reachable replica had the latest tid
-        self._leader_seen = environment.loop.time()
+        self._leader_seen = self._checked_at = environment.loop.time()
         self._warned_about_leader = False
         self._closed = False
         self._error_type: type[ClusterError] | None = None  # set by `fail`; every later call raises it
@@ -219,8 +221,9 @@ class Replicas:
         self._changed()  # wakes `Cluster.open`, even while all connections are in backoff
 
     def _connect(self, address: str) -> None:
+        environment, routes = self._environment, partial(list_routes, self.table)
         connection = Connection(
-            self.table.add(address), self, self._environment.random, self._loop, self._environment.dial
+            self.table.add(address), self, environment.random, self._loop, environment.dial, routes
         )
         self.connections[address] = connection
         connection.start()
@@ -229,6 +232,10 @@ class Replicas:
         self._checker = self._loop.call_later(CHECK_INTERVAL_SECONDS, self._check)
         now = self._loop.time()
         leader, is_all_silent = self.table.leader(), all(each.suspect for each in self.table.connected())
+        stall, self._checked_at = now - self._checked_at - CHECK_INTERVAL_SECONDS, now
+        if stall > CHECK_INTERVAL_SECONDS:
+            for connection in (*self.connections.values(), *self._watcher_connections()):
+                connection.discount_stall(stall)
         for connection in self.connections.values():
             connection.check(now, is_needed=is_all_silent or connection.replica is leader)
         for connection in self._watcher_connections():
@@ -332,7 +339,7 @@ class Replicas:
         for each in (*self.connections.values(), *self._watcher_connections()):
             each.detach()
             self._close(each)
-        for state in (self.connections, self.table.replicas, self.refused):
+        for state in (self.connections, self.table.replicas, self.table.members, self.refused):
             state.clear()
         self.table.reset_leader()
         self.addresses, self._environment = other.addresses, replace(self._environment, dial=other.dial)
@@ -627,9 +634,11 @@ class Replicas:
             self._drop_non_members({member.address for member in leader.members})
             if leader.term >= self.table.term:
                 self.table.voters = frozenset(each.node_id for each in leader.members if not each.learner)
+        if leader.members and leader.term >= self.table.term:
+            self.table.members = {member.node_id: member.address for member in leader.members}
         self._dial_members(leader)
         before = self.table.leader_id
-        changed = self.table.update_leader(leader)
+        changed = self.table.update_leader(leader, sender_id)
         if changed:
             self._metrics.leader.set(self.table.leader_id)
             if self.table.leader_id and before != self.table.leader_id and self._started:
@@ -689,7 +698,11 @@ class Replicas:
     def connection_stats(self) -> ConnectionStats:
         """Return the connection statistics for the metrics. Thread-safe."""
         replicas = list(self.table.replicas.values())  # copy atomically: the loop may add a replica
-        return ConnectionStats(len(self._runners), not any(replica.connected for replica in replicas))
+        return ConnectionStats(
+            len(self._runners),
+            not any(replica.connected for replica in replicas),
+            not (self.table.can_reach_leader() or self._read_only or self._closed),
+        )
 
     def launch(
         self, flow: Flow, result: Result[tuple[pb.Event, str]], epoch: int | None = None, step: Step | None = None

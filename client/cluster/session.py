@@ -36,8 +36,7 @@ from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import Access
 
 from .direct import supported_direct_calls
-from .paths import FULL_SIZE_PING, PathProbe, Stream
-from .paths import Dial as Dial
+from .paths import FULL_SIZE_PING, Dial, PathProbe, Stream
 
 #: Called with a request's response, or with None if the stream was lost first.
 Callback = Callable[[pb.Event | None], None]

@@ -98,6 +98,7 @@ class ReplicaTable:
     voters: frozenset[int] = frozenset()
     #: The members' advertised addresses, by node id.
     members: dict[int, str] = field(default_factory=dict)
+    _step_down_term: int = -1  # the latest term whose leader has reported that it stepped down
     _max_virtual_reads: float = 0.0  # the highest `virtual_reads` at which a replica was chosen
     _slow_latency: float = math.inf  # a replica with a higher latency is slow
     # the last replica read from, and its remaining consecutive reads
@@ -106,8 +107,10 @@ class ReplicaTable:
     def add(self, address: str) -> Replica:
         return self.replicas.setdefault(address, Replica(address, virtual_reads=self.initial_reads()))
 
-    def update_leader(self, leader: pb.Leader) -> bool:
+    def update_leader(self, leader: pb.Leader, sender_id: int = 0) -> bool:
         """Record the reported leader, and return whether it changed. A report from an earlier term is ignored."""
+        if sender_id == self.leader_id and leader.term == self.term and not leader.node_id:
+            self._step_down_term = self.term
         if leader.term < self.term or (leader.term == self.term and not leader.node_id):
             return False
         reported = (leader.term, leader.node_id, leader.address)
@@ -119,6 +122,12 @@ class ReplicaTable:
     def reset_leader(self) -> None:
         """Forget the leader and the term, because terms restart after the cluster is rolled back."""
         self.term, self.leader_id, self.leader_address = 0, 0, ""
+        self._step_down_term = -1
+
+    def can_reach_leader(self) -> bool:
+        """Return whether the last known leader is connected, responds, and has not stepped down."""
+        leader = self.leader()
+        return leader is not None and leader.connected and not leader.suspect and self._step_down_term != self.term
 
     def leader(self) -> Replica | None:
         """Return the last known leader, whether or not it is connected, or None if there is none."""

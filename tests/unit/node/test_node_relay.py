@@ -1,0 +1,359 @@
+"""Clients and commands reach every member through any node, with the same checks as on a direct connection."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import closing
+from types import SimpleNamespace
+
+import grpc
+import pytest
+import raftstorage.client
+import transaction
+import ZODB
+from persistent.list import PersistentList
+from prometheus_client import CollectorRegistry
+from raftstorage.client import ClientDisconnected, ClientStorage
+from raftstorage.client.cluster import session
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.routing import relays
+from raftstorage.node.service import server as node_server
+from raftstorage.ops.admin.members import change_members
+from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.auth import new_token
+from raftstorage.proto.transport.calls import EOF
+from raftstorage.proto.transport.channels import open_channel, open_relay, open_stream
+from raftstorage.proto.transport.http2 import PREFACE
+from raftstorage.proto.transport.relay import MAX_CHUNK_BYTES, RELAY_METHOD, Route
+from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
+from ZODB.blob import Blob
+
+from tests.support.certificates import Authority
+from tests.support.commands import COMMAND, ForkedProcess, run_command
+from tests.support.gated_cluster import start_gated_nodes
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import read, start_nodes, write
+
+#: Elections must not depend on the load of the machine.
+STABLE = {"election_ticks": 50}
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(session, "PROBE_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr(session, "SUSPECT_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr(session, "RESET_NEEDED_AFTER_SECONDS", 1000.0)
+    monkeypatch.setattr(session, "RETURN_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr(relays, "MAX_SEARCH_PAUSE_SECONDS", 1.0)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    directory, authority = tmp_path_factory.mktemp("relay"), Authority()
+    secret, token = new_token("shop", ["writer/shop"])
+    (directory / "tokens").write_text(token.line)
+    tls = authority.issue(directory / "node", "peer")
+    with start_gated_nodes(directory, tls=tls, tokens=directory / "tokens", **STABLE) as nodes:
+        operator = authority.issue(directory / "operator", "operator")
+        Catalog(nodes.addresses, client_access(operator), SECONDS).create(["shop"])
+        (directory / "guest").mkdir()
+        (directory / "guest/ca.crt").write_bytes((tls / "ca.crt").read_bytes())
+        yield SimpleNamespace(
+            nodes=nodes, tls=operator, guest=directory / "guest", token=secret, access=client_access(operator)
+        )
+
+
+@pytest.fixture
+def secured(shared):
+    """A cluster with TLS, in which every gate is open when the test starts."""
+    shared.nodes.set_mode("open")
+    return shared
+
+
+def open_database(addresses, **options):
+    return closing(ZODB.DB(ClientStorage(addresses, **{"wait_timeout": SECONDS, "warm_start": False} | options)))
+
+
+def relay_to_leader(db):
+    """Return the address of the relay through which the leader is connected, "" if none, or None if it is not."""
+    leader = db.storage.cluster.context.table.leader()
+    return leader.relay if leader is not None and leader.connected else None
+
+
+def route_to(nodes, number, through):
+    return Route(nodes.members[through], number, nodes.members[number])
+
+
+def refusal(nodes, route, access):
+    async def identify():
+        async with open_channel(route, access) as channel:
+            await admin_pb2_grpc.AdminStub(channel).Identify(admin_pb2.IdentifyRequest())
+
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        nodes.run(identify())
+    return refused.value.code().name, refused.value.details()
+
+
+# ---- clients ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("entrance", ["tunnel", "balancer", "token"])
+def test_one_address_is_enough_for_every_kind_of_transaction(secured, tmp_path, entrance):
+    nodes = secured.nodes
+    address = nodes.open_entrance(*nodes.followers()[: 2 if entrance == "balancer" else 1]).address
+    nodes.set_mode("silent" if entrance == "balancer" else "refused")
+    options = {"tls": secured.tls}
+    if entrance == "token":
+        address, options = f"{address}/shop", {"tls": secured.guest, "token": secured.token}
+    data, large = os.urandom(3 << 20), [os.urandom(1 << 20) for _ in range(10)]
+    with open_database(address, blob_dir=tmp_path / "writer", **options) as db:
+        write(db, small=entrance, blob=Blob(data))
+        write(db, large=[PersistentList([each]) for each in large])
+        assert relay_to_leader(db) == address.partition("/")[0]
+    with open_database(address, blob_dir=tmp_path / "reader", **options) as db, db.transaction() as connection:
+        root = connection.root()
+        with root["blob"].open() as blob:
+            assert (root["small"], blob.read(), [each[0] for each in root.pop("large")]) == (entrance, data, large)
+
+
+def test_the_object_api_works_through_one_address(secured):
+    address = secured.nodes.open_entrance(secured.nodes.followers()[0]).address
+    secured.nodes.set_mode("refused")
+    with raftstorage.client.open(address, tls=secured.tls) as db, db.transaction() as connection:
+        connection.root.count = 1
+
+    async def increment():
+        async with await raftstorage.client.open_async(address, tls=secured.tls) as db:
+            async with db.transaction() as connection:
+                connection.root.count += 1
+            async with db.transaction() as connection:
+                return connection.root.count
+
+    assert asyncio.run(increment()) == 2
+
+
+@pytest.mark.parametrize("fault", ["refused", "silent", "mtu"])
+def test_a_client_that_is_cut_from_the_leader_uses_a_relay_and_then_returns(secured, wait_for, fault):
+    nodes, value = secured.nodes, os.urandom(20_000)
+    with open_database(nodes.addresses, tls=secured.tls) as db:
+        write(db, value=b"")
+        nodes.set_mode(fault, nodes.wait_for_leader())
+        write(db, value=value)
+        assert relay_to_leader(db) in [nodes.members[each] for each in nodes.followers()]
+        nodes.set_mode("open")
+        wait_for(lambda: relay_to_leader(db) == "", "the direct connection")
+        assert read(db)["value"] == value
+
+
+def test_a_forgotten_connection_is_replaced_and_its_abort_is_repeated(secured):
+    """The leader does not notice that the old session is dead, and would keep its locks for the lease."""
+    nodes = secured.nodes
+    with open_database(nodes.addresses, tls=secured.tls) as db:
+        manager = transaction.TransactionManager()
+        connection = db.open(manager)
+        connection.root()["value"] = "aborted"
+        for step in (connection.tpc_begin, connection.commit, connection.tpc_vote):
+            step(manager.get())
+        nodes.set_mode("forget")
+        connection.tpc_abort(manager.get())
+        manager.abort()
+        db.storage.cluster.wait_timeout = 25.0  # less than the lease
+        write(db, value="committed")
+        assert read(db)["value"] == "committed"
+
+
+def test_the_return_to_a_direct_connection_waits_for_a_vote(secured, wait_for):
+    nodes = secured.nodes
+    nodes.set_mode("refused", leader := nodes.wait_for_leader())
+    with open_database(nodes.addresses, tls=secured.tls) as db:
+        manager = transaction.TransactionManager()
+        connection = db.open(manager)
+        connection.root()["value"] = "voted"
+        for step in (connection.tpc_begin, connection.commit, connection.tpc_vote):
+            step(manager.get())
+        nodes.set_mode("open")
+        relayed = db.storage.cluster._replicas.connections[nodes.members[leader]]
+        wait_for(lambda: relayed._is_direct_usable, "a response on the direct path")
+        assert relay_to_leader(db)
+        connection.tpc_finish(manager.get())
+        wait_for(lambda: relay_to_leader(db) == "", "the direct connection")
+
+
+def test_relayed_commits_are_applied_once_while_leaders_change_and_relays_stop(tmp_path):
+    with start_gated_nodes(tmp_path, **STABLE) as nodes:
+        address = nodes.open_entrance(1, 2, 3).address
+        nodes.set_mode("refused")
+
+        class Fault:
+            """Causes a fault between the vote and the finish."""
+
+            def __init__(self, cause):
+                self.tpc_vote = lambda _: cause()
+
+            def sortKey(self):
+                return "~"
+
+            abort = tpc_begin = commit = tpc_finish = tpc_abort = lambda self, _: None
+
+        def transfer():
+            arguments = ("transfer-leader", address, "--to", str(nodes.followers()[0]))
+            assert run_command(*arguments, timeout=SECONDS).returncode == 0
+
+        def restart(number):
+            nodes.stop(number)
+            nodes.start(number)
+
+        with open_database(address) as db:
+            write(db, count=0)
+            for cause in (transfer, *(lambda number=number: restart(number) for number in (1, 2, 3))):
+                with db.transaction() as connection:
+                    connection.root()["count"] += 1
+                    connection.transaction_manager.get().join(Fault(cause))
+            assert (read(db)["count"], len(db.history(bytes(8), 10))) == (4, 6)
+
+
+def test_without_a_relay_the_gauge_reports_the_unreachable_leader(tmp_path, wait_for):
+    registry = CollectorRegistry()
+
+    def gauge():
+        return registry.get_sample_value("raftstorage_client_leader_unreachable", {"storage": "shop"})
+
+    with (
+        start_gated_nodes(tmp_path, relay=False, **STABLE) as nodes,
+        open_database(nodes.addresses, name="shop", registry=registry) as db,
+    ):
+        assert gauge() == 0
+        nodes.set_mode("refused", leader := nodes.wait_for_leader())
+        db.storage.cluster.wait_timeout = 1.5
+        with pytest.raises(ClientDisconnected, match=f"the leader, node {leader} at .* cannot be reached"):
+            write(db, value=1)
+        assert gauge() == 1
+        route = route_to(nodes, leader, through=nodes.followers()[0])
+        assert refusal(nodes, route, None) == ("FAILED_PRECONDITION", "this node runs with --no-relay")
+        nodes.set_mode("open")
+        wait_for(lambda: gauge() == 0, "the leader")
+
+
+# ---- commands --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("entrance", ["tunnel", "balancer"])
+def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entrance):
+    nodes = secured.nodes
+    address = nodes.open_entrance(*(nodes.members if entrance == "balancer" else nodes.followers()[:1])).address
+    nodes.set_mode("refused")
+    monkeypatch.setenv(TLS_VARIABLE, str(secured.tls))
+    with open_database(address) as db:
+        write(db, value=entrance)
+
+    def run(*arguments):
+        done = run_command(*arguments, timeout=SECONDS)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    status = json.loads(run("status", address, "--json", "--timeout", "20"))
+    assert (sorted(node["node_id"] for node in status["nodes"]), status["quorum"]) == ([1, 2, 3], True)
+    assert "leader" in run("member", "list", address)
+    run("database", "create", entrance, "--addresses", address)
+    assert entrance in run("database", "list", address)
+    if entrance == "tunnel":
+        run("verify", address)
+        run("backup", str(tmp_path / "backup"), "--from", address)
+        run("pack", address, "--days", "30")
+
+
+def test_a_secondary_site_follows_through_one_address(tmp_path, wait_for):
+    with start_gated_nodes(tmp_path / "a", **STABLE) as primary, start_nodes(tmp_path / "b", 1) as secondary:
+        address = primary.open_entrance(primary.followers()[0]).address
+        primary.set_mode("refused")
+        with open_database(address) as db:
+            write(db, value="copied")
+        follower = ForkedProcess(COMMAND, ["follow", address, "--to", secondary.addresses], tmp_path / "errors")
+        try:
+            with open_database(address) as db, closing(ClientStorage(secondary.addresses, read_only=True)) as copy:
+                wait_for(lambda: copy.lastTransaction() == db.lastTransaction(), "the copy")
+        finally:
+            follower.kill()
+            follower.communicate()
+
+
+# ---- the relay's checks ----------------------------------------------------------------------------------------
+
+
+def test_a_relay_needs_a_role_and_a_member_whose_certificate_fits(secured):
+    nodes = secured.nodes
+    route = route_to(nodes, 2, through=1)
+    assert refusal(nodes, route, client_access(secured.guest))[0] == "PERMISSION_DENIED"
+    assert refusal(nodes, route._replace(node_id=9), secured.access)[0] == "NOT_FOUND"
+    assert "mismatch" in refusal(nodes, route._replace(address="other.test:1"), secured.access)[1]
+
+
+def test_a_relayed_connection_has_only_the_roles_of_its_caller(secured):
+    nodes, tenant = secured.nodes, client_access(secured.guest, secured.token)
+    route = route_to(nodes, nodes.wait_for_leader(), through=nodes.followers()[0])
+
+    async def transfer():
+        async with open_channel(route, tenant) as channel:
+            await admin_pb2_grpc.AdminStub(channel).TransferLeader(admin_pb2.TransferLeaderRequest())
+
+    async def send_plain_text():
+        async with open_relay(route, tenant) as call:
+            for data in (b"", PREFACE):
+                await call.write(pb.RelayChunk(data=data))
+            await call.read()
+
+    async def send(*chunks):
+        async with open_stream(route.relay, RELAY_METHOD, pb.RelayChunk.FromString, tenant) as call:
+            for chunk in chunks:
+                await call.write(chunk)
+            while await call.read() is not EOF:
+                pass
+
+    for work, message in (
+        (transfer(), "requires the role operator"),
+        (send_plain_text(), "must also use TLS"),
+        (send(pb.RelayChunk(node_id=1, data=b"early")), "and no data"),
+        (send(pb.RelayChunk(node_id=1), pb.RelayChunk(data=bytes(2 * MAX_CHUNK_BYTES))), "RESOURCE_EXHAUSTED"),
+    ):
+        with pytest.raises(grpc.aio.AioRpcError, match=message):
+            nodes.run(work)
+
+
+def test_a_relay_counts_twice_toward_the_connections_of_its_tenant(tmp_path, monkeypatch):
+    monkeypatch.setattr(node_server, "connection_limit", lambda: 40)
+    authority = Authority()
+    with start_nodes(tmp_path, 1, tls=authority.issue(tmp_path / "node", "peer")) as nodes:
+        route, opened = route_to(nodes, 1, through=1), []
+        tenant, other = (client_access(authority.issue(tmp_path / name, f"reader/{name}")) for name in "ab")
+
+        async def exhaust():
+            try:
+                async with open_relay(route, tenant):
+                    opened.append(None)
+                    await exhaust()
+            except grpc.aio.AioRpcError as error:
+                assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+                async with open_relay(route, other):
+                    pass
+
+        nodes.run(exhaust())
+        assert len(opened) == 10
+
+
+def test_the_relays_to_a_removed_member_end(tmp_path):
+    with start_nodes(tmp_path, 3, **STABLE) as nodes:
+        leader = nodes.wait_for_leader()
+        route = route_to(nodes, leader % 3 + 1, through=leader)
+
+        async def remove():
+            async with open_relay(route, None) as call:
+                await call.write(pb.RelayChunk(data=PREFACE))
+                await asyncio.to_thread(change_members, [route.relay], SECONDS, remove=route.node_id)
+                while await call.read() is not EOF:
+                    pass
+
+        nodes.run(remove())
+        assert refusal(nodes, route, None)[0] == "NOT_FOUND"
