@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NoReturn, Protocol
 
 import grpc
@@ -18,6 +19,7 @@ from raftstorage.node.peers.stream import decode, encode
 from raftstorage.node.raft.types import Message
 from raftstorage.proto import raft_pb2 as raft_pb
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport.relay import Route
 
 from tests.simulation.world import SimLoop, World
 
@@ -137,17 +139,40 @@ class Network:
     # ---- streams --------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def dial(self, client: str, loop: SimLoop, address: str) -> AsyncIterator[Any]:
-        """Open a client stream to the node at `address`. Raises EOFError if the node is unreachable."""
+    async def dial(self, client: str, loop: SimLoop, path: str | Route) -> AsyncIterator[Any]:
+        """Open a client stream to an address, or through a relay. Raises EOFError if the node is unreachable."""
+        address = path.relay if isinstance(path, Route) else path
         host = next((each for each in self.hosts.values() if each.address == address), None)
         if not await self.reaches(client, host):
             raise EOFError(f"cannot connect to {address}")
         assert host is not None
-        stream = SimStream(self, client, loop, host, host.serve)
+        serve = partial(self._relay, host, path.address) if isinstance(path, Route) else host.serve
+        stream = SimStream(self, client, loop, host, serve)
         try:
             yield stream
         finally:
             stream.cancel()
+
+    async def _relay(
+        self, relay: Host, address: str, requests: AsyncIterator[pb.RequestBatch], context: Any
+    ) -> None:
+        """Pass a client's stream on to the node at `address`. This is a model of `RelayService`."""
+        assert relay.loop is not None
+        with suppress(EOFError):
+            async with self.dial(relay.name, relay.loop, address) as stream:
+
+                async def copy_requests() -> None:
+                    with suppress(asyncio.InvalidStateError):
+                        async for batch in requests:
+                            self._world.log(f"{relay.name} relays a request to {address}")
+                            await stream.write(batch)
+
+                copying = asyncio.create_task(copy_requests())
+                try:
+                    while (batch := await stream.read()) is not EOF:
+                        await context.write(batch)
+                finally:
+                    copying.cancel()
 
     async def reaches(self, name: str, host: Host | None) -> bool:
         """Return, after a delay, whether the process `name` can connect to `host`."""

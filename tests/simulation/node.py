@@ -35,6 +35,7 @@ from raftstorage.node.replica.db_compaction import reclaim_forever
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
+from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
@@ -302,6 +303,7 @@ class SimNode:
             work_clock=JitteryClock(self),
             pack_wait_seconds=self.pack_wait_seconds,
             scarce=disk.is_low_on_space,
+            share=ReadShare(relays=True),
             **shared,
         )
         self._tune_service(service)

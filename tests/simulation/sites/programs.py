@@ -24,6 +24,7 @@ from raftstorage.client.cluster import loop, replicas, session
 from raftstorage.client.cluster import metrics as metrics_module
 from raftstorage.ops import terminal
 from raftstorage.ops.errors import CommandError
+from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.util.threads import shared_lock
 
 from tests.simulation.client import metrics
@@ -97,8 +98,9 @@ class Program:
             for site in self._sites:
                 site.network.on_process_exit(self.name)
 
-    def dial(self, address: str) -> AbstractAsyncContextManager[Any]:
-        site = next(each for each in (self.home, *self._sites) if each.has(address))  # a clone has equal addresses
+    def dial(self, address: str | Route) -> AbstractAsyncContextManager[Any]:
+        first = address.relay if isinstance(address, Route) else address
+        site = next(each for each in (self.home, *self._sites) if each.has(first))  # a clone has equal addresses
         self.has_dialled_other_site |= site is not self.home
         return (site.network if site is self.home else site.link).dial(self.name, self.loop, address)
 
