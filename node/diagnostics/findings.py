@@ -59,6 +59,7 @@ MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
 TLS_ADVICE = "use --tls to give a directory with a certificate that the nodes accept"
 #: Maps a substring of a TLS verification error to the advice for it.
 _TLS_ERROR_ADVICE = {
+    "by the node's clock": "correct the node's clock if it is wrong. Otherwise renew the certificate or its CA",
     "its CA certificate": "create a new CA, and issue new certificates for the nodes and clients",
     "the node's certificate has expired": "renew the node's certificate",
     "node's certificate is not valid yet": "correct the clocks on this machine and on the certificate's issuer",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -215,7 +216,11 @@ class Authorizer:
             else f"its certificate was not accepted; the caller reports: {str(complaint)[:MAX_COMPLAINT_CHARS]!r}"
         )
         self._log_refusal(f"refused {_host(context)}: {logged_reason}")
-        await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
+        cause: tuple[tuple[str, str], ...] = ()
+        if complaint is not None and context.validity_error:
+            now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+            cause = ((TLS_FAILURE_KEY, f"{context.validity_error} by the node's clock, which shows {now}"),)
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason, cause)
 
     def _log_refusal(self, what: str) -> None:
         now = asyncio.get_running_loop().time()

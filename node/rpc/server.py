@@ -35,7 +35,7 @@ from raftstorage.proto.transport.calls import (
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES, UNIX_PREFIX
 from raftstorage.proto.transport.http2 import ENHANCE_YOUR_CALM, STREAM_RESET, Headers, Http2Connection, Stream
 from raftstorage.proto.transport.sockets import unix_socket
-from raftstorage.proto.transport.tls import GUEST_NAME
+from raftstorage.proto.transport.tls import GUEST_NAME, VALIDITY_ERRORS_BY_CODE
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +61,8 @@ Guard = Callable[[str, "ServerCall", Callable[[], Awaitable[None]]], Awaitable[N
 HELLO_TIMEOUT_SECONDS = 5.0
 #: How long closing a stream waits for an in-flight write.
 WRITE_TIMEOUT_SECONDS = 1.0
+#: The number of hosts for which the server remembers that their certificate was outside its validity period.
+MAX_VALIDITY_ERRORS = 64
 
 
 class PortInUse(Exception):
@@ -87,6 +89,8 @@ class ServerCall(Call):
         self.is_served = False
         #: Returns the size of the responses that the handler holds back until the call is writable.
         self.queued_bytes: Callable[[], int] = lambda: 0
+        #: Set if the last certificate that was rejected from the caller's host was outside its validity period.
+        self.validity_error = ""
         self._peer = peer
 
     def buffered_bytes(self) -> int:
@@ -214,6 +218,7 @@ class Server:
         self._methods: dict[str, Any] = {}
         self._listening: list[socket.socket] = []
         self._handshake_tasks: set[asyncio.Task[None]] = set()
+        self._validity_errors: dict[str, str] = {}  # by host, oldest first
         self._silent: dict[socket.socket, None] = {}  # accepted, but nothing received yet; oldest first
         self._connections: dict[Connection, None] = {}  # an ordered set, oldest first
         self._reserved = 0  # connections that handlers have opened for their callers
@@ -367,6 +372,7 @@ class Server:
             protocol.connection_lost(None)
             if isinstance(error, ssl.SSLError):
                 log.info("TLS handshake with %s failed: %s", peer, error.reason or error)
+                self._record_certificate_error(peer.rpartition(":")[0], error)
             elif not isinstance(error, OSError):  # OSError includes TimeoutError
                 raise
 
@@ -388,6 +394,15 @@ class Server:
             self._reserved -= 1
             self.tenants.discard(extra)
 
+    def _record_certificate_error(self, host: str, error: ssl.SSLError) -> None:
+        """Remember whether a certificate was rejected for its dates. The caller sees only a closed connection."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            errors = self._validity_errors
+            errors.pop(host, None)
+            errors[host] = VALIDITY_ERRORS_BY_CODE.get(error.verify_code, "")
+            if len(errors) > MAX_VALIDITY_ERRORS:
+                del errors[next(iter(errors))]
+
     def add_connection(self, connection: Connection) -> None:
         self._connections[connection] = None
 
@@ -402,7 +417,7 @@ class Server:
             connection, stream, bytes if handler is None else handler.request_deserializer, headers, peer
         )
         task = asyncio.get_running_loop().create_task(self._serve(call, handler), context=self._context.copy())
-        call.task = task
+        call.task, call.validity_error = task, self._validity_errors.get(peer.rpartition(":")[0], "")
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
         self.tenants.add(call, UNAUTHENTICATED)

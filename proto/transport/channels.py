@@ -24,6 +24,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import grpc
 import grpc.aio
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.util.text import sanitize_text
 from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
 
 from . import dialing
@@ -58,7 +59,7 @@ OTHER_FAMILY_SECONDS = 0.1
 LATE_LOOKUP_TTL_SECONDS = 30.0
 
 
-#: The metadata key with which a client reports why an earlier TLS handshake failed.
+#: The metadata key with which a client reports why an earlier TLS handshake failed, and a node corrects it.
 TLS_FAILURE_KEY = "raftstorage-complaint"
 TLS_REPORT_TIMEOUT_SECONDS = 1.0
 #: Status codes for missing or insufficient credentials. Retrying does not help; an operator has to act.
@@ -322,12 +323,17 @@ async def explain_connect_error(
     except grpc.aio.AioRpcError:
         return error
     if access is not None and reason.startswith(CERTIFICATE_REJECTED):
-        await _report_tls_failure(address, access, reason)
+        cause = await _report_tls_failure(address, access, reason)
+        if cause and access.files.certificate and not diagnose_own_certificate(access.files):
+            reason = f"{CERTIFICATE_REJECTED}: {access.files.certificate} or its CA {cause}"
     return _rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED) if reason else error
 
 
-async def _report_tls_failure(address: str, access: Access, reason: str) -> None:
-    """Report to a node why the TLS handshake failed, so that the node can log it. Uses no client certificate."""
+async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
+    """Report to a node why the TLS handshake failed, so that the node can log it. Uses no client certificate.
+
+    Returns the node's own explanation if it found the certificate outside its validity period, or else "".
+    """
     guest = Access(TlsFiles(None, None, access.files.ca))
     metadata = {TLS_FAILURE_KEY: reason.encode("ascii", "replace").decode()}
     with suppress(grpc.aio.AioRpcError, TlsError, OSError, TimeoutError):
@@ -344,8 +350,12 @@ async def _report_tls_failure(address: str, access: Access, reason: str) -> None
                 )
                 call.done_writing()
                 await call.read()
+            except grpc.aio.AioRpcError as refusal:
+                trailers: Any = refusal.trailing_metadata()  # the type stubs describe the blocking API's tuple
+                return sanitize_text(trailers.get(TLS_FAILURE_KEY) or "")
             finally:
                 connection.abort(ConnectionError("the report was sent"))
+    return ""
 
 
 #: The credentials of a command. None reads them from the environment, and False forces plain text.

@@ -41,8 +41,8 @@ TLS_VARIABLE, TOKEN_VARIABLE = "RAFTSTORAGE_TLS", "RAFTSTORAGE_TOKEN_FILE"
 RECHECK_SECONDS = 5.0
 #: The messages for a certificate that is outside its validity period, by OpenSSL's error code. OpenSSL's own
 #: wording differs between versions.
-_VALIDITY_ERRORS_BY_CODE = {10: "certificate has expired", 9: "certificate is not yet valid"}
-VALIDITY_ERRORS = tuple(_VALIDITY_ERRORS_BY_CODE.values())
+VALIDITY_ERRORS_BY_CODE = {10: "certificate has expired", 9: "certificate is not yet valid"}
+VALIDITY_ERRORS = tuple(VALIDITY_ERRORS_BY_CODE.values())
 
 #: The certificate that a client presents if it has none of its own. gRPC for Python can either require client
 #: certificates or not request them, but nodes must serve both kinds of clients on one port. Nodes therefore also
@@ -254,7 +254,7 @@ def verify_in_memory(trusted: str, certificate: str, key: str, *, as_server: boo
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLCertVerificationError as error:
-                return _VALIDITY_ERRORS_BY_CODE.get(error.verify_code, str(error.verify_message))
+                return VALIDITY_ERRORS_BY_CODE.get(error.verify_code, str(error.verify_message))
             except ssl.SSLError:
                 return ""
     return ""

@@ -22,6 +22,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import AccessDenied, ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.direct import DirectStream
+from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.diagnostics.problems import split_problem
 from raftstorage.ops.admin.status import StatusClient
 from raftstorage.ops.cli import app
@@ -120,6 +121,20 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster
     found = SecuredCluster(tmp_path_factory.mktemp("secured"))
     yield found
     found.nodes.close()
+
+
+def test_status_names_a_validity_error_that_only_the_node_can_see(tmp_path: Path) -> None:
+    """The client does not have its expired CA, so it knows as little as if the node's clock were wrong."""
+    ours, past = Authority(), Authority("Past", ends=-1)
+    with closing(Nodes(tmp_path, tls=ours.issue(tmp_path / "node", "peer", trusts=[ours, past]))) as nodes:
+        for issuer, cause, advice in (
+            (past, "or its CA certificate has expired by the node's clock, which shows 2", "correct the node's"),
+            (Authority("Strange"), "a CA that the node does not trust", "use --tls"),
+        ):
+            access = client_access(issuer.issue(tmp_path / "client", "operator", trusts=[ours]))
+            with StatusClient([nodes.members[1]], access) as client:
+                finding = diagnose(client.query(SECONDS))[-1]
+            assert cause in finding.text and finding.advice.startswith(advice)
 
 
 def test_a_refused_client_gets_the_reason(secured: SecuredCluster, caplog: pytest.LogCaptureFixture) -> None:
