@@ -194,7 +194,7 @@ def test_only_an_operator_can_make_the_jobs_yield_or_idle(site, tmp_path):
 
     site.wait_for(lambda: len(site.processes) >= 2)
     fence(hosting.storage())
-    site.wait_for(lambda: not site.processes)
+    site.wait_for(lambda: "backup" not in site.processes and "offload" in site.processes)
     promote()
     site.wait_for(lambda: len(site.processes) >= 2)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from contextlib import ExitStack, closing, nullcontext
+from functools import partial
 from itertools import islice
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.node.node import Node
 from raftstorage.node.versions import Versions
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database, restore_databases
@@ -30,7 +32,7 @@ from typer.testing import CliRunner
 from ZODB.BaseStorage import copy
 from ZODB.FileStorage import FileStorage
 
-from tests.support.in_process import Nodes
+from tests.support import in_process
 from tests.unit.node.databases import Hosting, start_nodes, write
 
 #: The source has two packed transactions, of which the first refers to an object of the second, and two others.
@@ -185,14 +187,16 @@ def test_some_database_is_being_filled_until_a_restore_of_all_is_complete(source
     assert seen == [["1", "a"], ["a"], []]
 
 
-def test_an_open_gap_is_respected_below_the_feature_level_and_after_the_upgrade(source, tmp_path):
-    with closing(Nodes(tmp_path, count=1, versions=Versions(level=FILLING_LEVEL - 1))) as nodes:
+def test_an_open_gap_counts_before_and_after_an_upgrade(source, tmp_path, monkeypatch):
+    monkeypatch.setattr(in_process, "Node", partial(Node, versions=Versions(level=FILLING_LEVEL - 1)))
+    with closing(in_process.Nodes(tmp_path, count=1)) as nodes:
         with closing(ClientStorage(nodes.addresses)) as target:
             interrupt(source, target, IN_GAP)
         for is_upgraded in False, True:
             if is_upgraded:
                 nodes.stop(1)
-                nodes.start(1, versions=Versions())
+                monkeypatch.undo()
+                nodes.start(1)
                 nodes.wait_for_features()
             assert "has not finished" in run("pack", nodes.addresses, "--days", 0, status=1).output
             run("backup", tmp_path / "backup", "--from", nodes.addresses)
