@@ -41,6 +41,9 @@ def test_copies_are_true_or_refuse(run: Run) -> None:
         "failovers",
         "offloads",
         "in-place restores",
+        "interrupted copies",
+        "packs during copies",
+        "promotions during copies",
     ):
         assert counts[what], f"no run had any {what}"
     assert run(0) == outcomes[0], "runs must be repeatable"

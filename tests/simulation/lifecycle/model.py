@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import google_crc32c
+from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import PackedError
@@ -82,6 +83,17 @@ class DatabaseModel:
 
         with closing(BackupStorage(location, tid)) as storage:
             self._check("the backup", tid, load)
+
+    def list_points(self, archive: Archive) -> list[bytes]:
+        """Return the tids that `backup list` offers: the ends of its spans, and the transactions between them."""
+        spans = archive.spans()
+        ends = {tid for first, last, _ in spans for tid in (first, last)}
+        within = (tid for first, last, _ in spans for tid in self.ancestors(last) if tid > first)
+        return sorted(ends.union(within))
+
+    def check_listed_points(self, archive: Archive) -> None:
+        for tid in self.list_points(archive):
+            self.check_backup(archive.store.name, tid)
 
     def _check(self, copy: str, tid: bytes, load: Callable[[bytes], bytes]) -> None:
         try:

@@ -31,6 +31,13 @@ EPISODES = (
     "back_up change_source follow commit pack commit back_up follow",
     "restart commit mark replace_copies back_up follow",
 )
+#: A run ends with one of these. The copy has packed history, or an object that is garbage until an undo.
+FINAL_EPISODES = (
+    "commit commit pack delete undo import_overlapped",
+    "delete undo commit import_overlapped",
+    "commit commit back_up prune delete undo back_up restore_overlapped",
+    "commit back_up commit commit pack delete undo back_up restore_overlapped",
+)
 STEPS = sorted({step for episode in EPISODES for step in episode.split()})
 EPISODES_PER_RUN = 2
 #: The chance that a step is left out, and the chance that a random step is inserted.
@@ -45,7 +52,7 @@ def draw_steps(world: World) -> list[str]:
             steps.append(rng.choice(STEPS))
         if rng.random() >= VARIATION:
             steps.append(step)
-    return steps
+    return steps + rng.choice(FINAL_EPISODES).split()
 
 
 def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
@@ -62,6 +69,8 @@ def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
         stack.enter_context(BY_NAME[mutant]() if mutant else nullcontext())
         stack.enter_context(mock.patch.object(Catalog, "_call", call_admin))
         stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
+        # Send one transaction at a time, so that another step can come between any two.
+        stack.enter_context(mock.patch("raftstorage.client.storage.restore.WINDOW_TRANSACTIONS", 1))
         stack.enter_context(world.running())
         stack.enter_context(programs.in_simulation())
         # The warning about a backup set names the temporary directory, which would change the digest.

@@ -34,6 +34,7 @@ from raftstorage.proto.tids import Z64, tid_to_seconds
 from ZODB.Connection import TransactionMetaData
 
 from tests.simulation.lifecycle.model import BLOB, DatabaseModel, Objects, State, read_reachable
+from tests.simulation.lifecycle.overlap import OverlappedCopy
 from tests.simulation.lifecycle.site import TIMEOUT_SECONDS, Site
 from tests.simulation.records import encode_reference, wrap
 from tests.simulation.world import Violation, World
@@ -249,6 +250,7 @@ class Steps:
             archive = backups.find_database(self._primary.cluster(name))
             assert archive is not None
             model.check_backup(archive.store.name, self._last(name))
+            model.check_listed_points(archive)
             self._check_mark("the backup", archive.manifest.keeps_garbage, self._has_mark(self._primary, name))
             if saved[name] not in self._history(name):
                 raise Violation(f"the backup of {name} continues after it has diverged")
@@ -343,6 +345,31 @@ class Steps:
             if states.setdefault(self._last(each.name), restored).objects != restored.objects:
                 raise Violation(f"an in-place restore has left {each.name} unchanged")
         self._counts["in-place restores"] += 1
+
+    # ---- copies that overlap with other steps --------------------------------------------------------
+
+    def _start_copy(self) -> OverlappedCopy:
+        location = str(self._directory / f"backup-{next(self._numbers)}")
+        return OverlappedCopy(
+            self._models, lambda: self._start(self._add_site()), location, self._rng, self._counts
+        )
+
+    def import_overlapped(self) -> None:
+        copy = self._start_copy()
+        copy.import_from(self._primary)
+        for name, model in self._models.items():
+            if model.states[copy.target.engine(name).last_tid].objects != model.states[self._last(name)].objects:
+                raise Violation(f"the import of {name} is incomplete")
+        copy.target.stop()
+
+    def restore_overlapped(self) -> None:
+        if self._backups().latest_cut() is None:
+            return
+        sources, copy = self._backups().resolve(None), self._start_copy()
+        copy.restore_from(sources)
+        for source in sources:
+            self._check_restored(source, copy.target)
+        copy.target.stop()
 
     # ---- the secondary site --------------------------------------------------------------------------
 

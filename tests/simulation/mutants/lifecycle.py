@@ -8,10 +8,13 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
+from raftstorage.client.cluster.filling import FillState
+from raftstorage.node.engine import filling
 from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.gaps import Gaps
+from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups import restore, source_site
-from raftstorage.ops.sites import sources
+from raftstorage.ops.sites import replicator, sources
 from raftstorage.proto.epochs import Position, compare
 
 
@@ -44,6 +47,22 @@ def restore_reissues_oids() -> AbstractContextManager[object]:
     return mock.patch.object(restore, "skip_issued_oids")
 
 
+def backup_lists_a_half_copied_state() -> AbstractContextManager[object]:
+    return mock.patch.object(source_site, "read_fill_state", lambda cluster: FillState(read_position(cluster)))
+
+
+def secondary_copies_a_half_copied_state() -> AbstractContextManager[object]:
+    return mock.patch.object(sources, "read_fill_state", lambda cluster: FillState(read_position(cluster)))
+
+
+def secondary_does_not_inherit_the_state() -> AbstractContextManager[object]:
+    return mock.patch.object(replicator, "begin_filling")
+
+
+def pack_collects_during_a_copy() -> AbstractContextManager[object]:
+    return mock.patch.object(filling, "_store")
+
+
 #: Each mutant with a seed that catches it, and a part of the message.
 _CAUGHT = {
     secondary_resumes_after_a_pack: (2, "the secondary site of"),
@@ -51,6 +70,10 @@ _CAUGHT = {
     restore_hides_a_gap: (7, "a restored copy of"),
     secondary_keeps_a_lost_pack: (10, "lacks an object"),
     restore_reissues_oids: (7, "issues an oid again"),
+    backup_lists_a_half_copied_state: (0, "the backup of"),
+    secondary_copies_a_half_copied_state: (0, "the copy's secondary site of"),
+    secondary_does_not_inherit_the_state: (0, "was promoted during a copy"),
+    pack_collects_during_a_copy: (0, "lacks an object"),
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
 CAUGHT = {mutant.__name__: found for mutant, found in _CAUGHT.items()}
