@@ -3,7 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
+
+from raftstorage.client.cluster.admin import list_subscriptions
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
+from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.ops.errors import CommandError
+from raftstorage.proto.databases import join_database, split_database
 
 #: Maximum length of a subscriber name.
 MAX_NAME_CHARACTERS = 100
@@ -11,6 +21,13 @@ MAX_NAME_CHARACTERS = 100
 BACKUP_ID_CHARACTERS = 8
 
 _DIRECTORY = re.compile(r"/databases/([0-9a-f]{32}) ")
+
+
+class Subscriber(NamedTuple):
+    """A subscriber's name, and the addresses and name of its database."""
+
+    database: str
+    name: str
 
 
 def subscriber_location(location: str) -> str:
@@ -25,8 +42,42 @@ def find_directory(name: str) -> str:
     return found[1] if found else ""
 
 
-def is_at_location(name: str, location: str) -> bool:
+def _is_at_location(name: str, location: str) -> bool:
     """Return whether the subscriber `name` is the backup at `location`, or a part of the backup set there."""
     location, directory = location.rstrip("/") or "/", find_directory(name)
     candidates = [location, f"{location}/databases/{directory}"] if directory else [location]
     return name.rpartition(" ")[0] in (location, *map(subscriber_location, candidates))
+
+
+def list_subscribers(addresses: str, timeout: float) -> list[Subscriber]:
+    """Return the subscribers of a database. Without a database name, those of the named databases follow."""
+    with open_cluster(addresses, "unsubscribe", timeout) as cluster:
+        found = [Subscriber(addresses, each.name) for each in list_subscriptions(cluster)]
+    if not addresses.startswith("embedded:") and not split_database(addresses)[1]:
+        with suppress(CatalogRefused):  # older nodes have one database
+            named = [each for each in Catalog(addresses, timeout=timeout).list().databases if each.number]
+            found += [
+                Subscriber(join_database(addresses, db.name), each.name) for db in named for each in db.copies
+            ]
+    return found
+
+
+def select_subscribers(
+    subscribers: Sequence[Subscriber], wanted: str, addresses: str
+) -> tuple[list[Subscriber], list[Subscriber]]:
+    """Return the subscribers that a name or location means, and the other databases' subscribers of that copy.
+
+    A name means one subscriber of the database at `addresses`. Raises CommandError unless the choice is unique.
+    """
+    if (exact := Subscriber(addresses, wanted)) in subscribers:
+        location = wanted.rpartition(" ")[0] or wanted
+        others = (each for each in subscribers if each.database != addresses)
+        return [exact], [each for each in others if each.name == wanted or _is_at_location(each.name, location)]
+    selected = [each for each in subscribers if _is_at_location(each.name, wanted)]
+    if selected and max(Counter(each.database for each in selected).values()) == 1:
+        return selected, []
+    problem = (
+        f"several backups are at {wanted!r}: give a name" if selected else f"there is no subscriber {wanted!r}"
+    )
+    listed = (f"{each.name!r}{f' in {each.database}' * (each.database != addresses)}" for each in subscribers)
+    raise CommandError(f"{problem}; registered subscribers: {', '.join(listed) or 'none'}")

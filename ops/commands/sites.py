@@ -563,21 +563,22 @@ def unsubscribe(
     timeout: LeaderTimeout = 30.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Unregister a backup or secondary site that is no longer maintained, so that packs stop waiting for it."""
+    """Unregister a backup or secondary site that is no longer maintained, so that packs stop waiting for it.
+
+    The location of a backup of all databases is unregistered from all of them.
+    """
+    from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers
+
     try:
-        with open_cluster(addresses, "unsubscribe", timeout) as cluster:
-            names = [each.name for each in admin.list_subscriptions(cluster)]
-            if copy not in names:
-                places = {copy, str(Path(copy).resolve())}
-                alike = [name for name in names if name.rpartition(" ")[0] in places]
-                if len(alike) == 1:
-                    copy = alike[0]
-            if copy not in names:
-                raise CommandError(
-                    f"there is no subscriber {copy!r}; registered subscribers: "
-                    f"{', '.join(map(repr, names)) or 'none'}"
-                )
-            admin.unsubscribe(cluster, copy)
+        subscribers = list_subscribers(addresses, timeout)
+        selected, related = select_subscribers(subscribers, copy, addresses)
+        for each in selected:
+            with open_cluster(each.database, "unsubscribe", timeout) as cluster:
+                admin.unsubscribe(cluster, each.name)
     except ClusterError as error:
         raise CommandError(str(error)) from None
-    print_result(f"packs no longer wait for {copy}", {"unsubscribed": copy}, as_json)
+    names = [each.name for each in selected]
+    text = "\n".join(f"packs no longer wait for {name}" for name in names)
+    print_result(text, {"unsubscribed": names[0], "subscribers": names}, as_json)
+    for each in related:
+        echo(f"warning: packs of {each.database} still wait for {each.name}", err=True)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 from raftstorage.node.embedded import service
 from raftstorage.node.monitoring import activity
+from raftstorage.node.peers import clock
 from raftstorage.node.service import storage
 
 DAY = 86400
@@ -27,7 +28,7 @@ class SimulatedTime:
         real = time.time
         monkeypatch.setattr(time, "time", lambda: self._offset + time.monotonic())
         # These modules bind the clock as a default argument.
-        for module in (service, activity, storage):
+        for module in (service, activity, clock, storage):
             for _, cls in inspect.getmembers(module, inspect.isclass):
                 init = cls.__init__
                 if real in (defaults := getattr(init, "__defaults__", None) or ()):
