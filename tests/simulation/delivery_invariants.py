@@ -45,9 +45,9 @@ class DeliveryMonitor:
         session._put = observe  # type: ignore[method-assign]
         self._subscribe(session)
 
-    def append(self, changes: Sequence[TransactionChanges]) -> None:
+    def append(self, changes: Sequence[TransactionChanges], epoch: bytes = b"") -> None:
         """Check that the log has no gap, which a commit response could pass on to a client."""
-        self._append(changes)
+        self._append(changes, epoch)
         self._applied += [tid for tid, _ in changes]
         if (tids := self._log._tids) and tids != self._applied[-len(tids) :]:
             self._report("has a gap in its invalidation log")
