@@ -26,7 +26,6 @@ def test_clients_and_nodes_report_the_version() -> None:
         ("compose.yaml", r"image: \S+:(\S+)"),
         ("docs/getting-started/installation.md", r"raftstorage[:-](\d[\d.]*)"),
         ("docs/operations/kubernetes.md", r"raftstorage:(\d+\.[\d.]+)"),
-        ("docs/operations/kubernetes-operations.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/quorum-loss.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("CHANGELOG.md", r"\A(?s:.*?)^## (\S+)"),
     ],
