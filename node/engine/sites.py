@@ -95,10 +95,8 @@ class Sites:
                 "cannot accept replicated data: the cluster is no longer a secondary site" if is_enforced else ""
             )
         if is_backup(role.site):
-            return (
-                f"this cluster replicates from {role.site} and is read-only: write to the cluster that is "
-                "being backed up"
-            )
+            # Tenants get this message too, so it omits the backup's location.
+            return "this cluster replicates from a backup and is read-only: write to the cluster that is backed up"
         return f"this cluster is a secondary site and is read-only: write to {role.site}"
 
     def apply_missed_pack(self, index: int, changes: list[Change]) -> None:
