@@ -9,10 +9,10 @@ from types import MemberDescriptorType
 from typing import Any
 
 from persistent import Persistent
-from raftstorage.client.objects.index_state import INDEXED, state_of
+from raftstorage.client.objects.index_state import INDEXED, entries_of, state_of
 
 from ..zodb import Broken
-from .declared import AnyIndex, is_computed
+from .declared import AnyIndex, is_computed, is_same_entry
 from .index_set import IndexSet
 
 
@@ -27,6 +27,22 @@ def require_stored_attributes(index_set: IndexSet, member: Any, indexes: Iterabl
         raise TypeError(
             f"cannot index a member of {index_set.collection!r}: {problem}. Store it as a plain attribute"
         )
+
+
+def require_current_entries(index_set: IndexSet, member: Any, searched: set[str]) -> None:
+    """Raise LookupError if an unchanged member lacks the values that the indexes on `searched` have recorded."""
+    recorded = {} if isinstance(member, Broken) else entries_of(member).get(index_set.collection_id, {})
+    for name, index in index_set.indexes.items():
+        if name in recorded and index.is_ready and (name in searched or searched & {*index.attributes}):
+            try:
+                value = index.indexed_value(member.__dict__)
+            except TypeError:  # this program lacks the class of the value
+                continue
+            if value != recorded[name] and not is_same_entry(index, recorded[name], value):
+                raise LookupError(
+                    f"the index {name} of {index_set.collection!r} does not match member 0x{member._p_oid.hex()}, "
+                    "which was changed without the index or is converted as it loads: call rebuild()"
+                )
 
 
 def describe_unstored(member: Any, indexes: Iterable[AnyIndex]) -> str | None:

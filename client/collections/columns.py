@@ -18,7 +18,7 @@ from raftstorage.proto.util.text import format_count
 
 from .composite import IndexPath, find_paths, intersect, is_cheaper_to_load, use_composites
 from .conditions import ALL_KEYS, intersect_ranges
-from .declared import is_multivalued
+from .declared import is_container
 from .fields import Field, load_columns
 from .planner import MAX_BATCH_OBJECTS, IdBatches, PlanNode, QueryContext
 from .scan import Range
@@ -134,7 +134,7 @@ class Column:
 
     def to_entries(self, member_ids: list[int], loaded: list[Any]) -> list[Entry]:
         """Return the sorted entries of members, given the value of the field's first attribute in each."""
-        if self._is_single and any(map(is_multivalued, self.field.values(loaded))):
+        if self._is_single and any(map(is_container, self.field.values(loaded))):
             raise _container_error(self.field.name)
         return sorted(
             (*key, number, value)

@@ -73,6 +73,8 @@ class Cursor:
             if not oids:
                 return
             self._scope.prefetch(oids)
+            if size == FIRST_BATCH_MEMBERS:  # the loop body has not run yet
+                self._scope.verify_hits(oids)
             yield from oids
             size = min(size * 2, MAX_BATCH_OBJECTS)
         raise self._error
@@ -121,7 +123,8 @@ class _InitialStates:
             return value
         if value._p_jar is not self._connection or not (value._p_changed or value._p_oid in self._unsaved):
             return value
-        initial = PersistentList(self._attributes_of(value)["data"])
+        initial: Any = PersistentList()
+        vars(initial).update(self._attributes_of(value))
         initial._p_oid = value._p_oid  # An index without `each` compares the container by its id.
         return initial
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.index_state import TEXT_INDEX
+from raftstorage.client.objects.index_state import TEXT_INDEX, entries_of, state_of
 
 from .collation import readable_text
 from .sort_keys import (
@@ -238,6 +238,15 @@ def is_same_entry(index: AnyIndex, recorded: Any, value: Any) -> bool:
 
 def is_multivalued(value: object) -> bool:
     return _is_multivalued_class(type(value))  # type: ignore[arg-type]
+
+
+def is_container(value: Any) -> bool:
+    """Return whether a value without a declaration stands for its items, unlike a member or a folder."""
+    if not _is_multivalued_class(cls := type(value)):  # type: ignore[arg-type]
+        return False
+    if not issubclass(cls, Persistent):
+        return True
+    return not entries_of(value) and all(name == "data" or name.startswith("_v_") for name in state_of(value))
 
 
 @lru_cache(1000)

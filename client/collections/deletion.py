@@ -41,7 +41,7 @@ def delete_members(scope: QueryContext, matches: Iterable[int]) -> int:
     scope.collection.remove_members(())  # raises if the connection cannot change collections
     index_set, unloader = scope.collection.index_set(), Unloader(scope.jar)
     member_ids = array("q", sorted(member_ids))
-    savepoint = scope.jar.transaction_manager.savepoint(optimistic=True)
+    savepoint = scope.jar.changes().savepoint(is_implicit=True)
     with TemporaryFile() as file:
         removals = _sort_in_file(_plan_removals(index_set, _load_members(scope, member_ids), unloader), file)
         try:

@@ -9,7 +9,7 @@ from persistent import Persistent
 from raftstorage.client.objects.index_state import entries_of, state_of
 
 from ..zodb import POSException
-from .declared import EACH, SCALAR_TYPES, default_of, is_multivalued, is_nocase
+from .declared import EACH, SCALAR_TYPES, default_of, is_container, is_nocase
 from .planner import MAX_BATCH_OBJECTS, QueryContext, require_stored
 from .sort_keys import NONE, Key, ignore_case, references_in, sort_key
 
@@ -77,9 +77,11 @@ class Field:
         ]
 
     def _by_key(self, value: Any, *, folds: bool, is_whole: bool) -> dict[Key, Any]:
-        is_container = not is_whole and (is_multivalued(value) or (self.has_items and isinstance(value, tuple)))
+        has_items = not is_whole and (
+            value is not None if self.has_items and not self._rest else is_container(value)
+        )
         found: dict[Key, Any] = {}
-        for item in value if is_container else (value,):
+        for item in value if has_items else (value,):
             for referred in references_in(item) if type(item) not in SCALAR_TYPES else ():
                 if referred._p_oid is None:  # A new object needs an oid to be sorted by, as it does in an index.
                     self._scope.jar.add(referred)
@@ -108,7 +110,7 @@ class Field:
             batch = owners[begin : begin + MAX_BATCH_OBJECTS]
             self._scope.prefetch(list({each._p_oid for each in batch if getattr(each, "_p_jar", None) is jar}))
             for owner in batch:
-                if is_multivalued(owner):
+                if is_container(owner):
                     raise TypeError(f"cannot follow {self.name}: the path leads through a {type(owner).__name__}")
                 state = state_of(owner) if isinstance(owner, Persistent) else {}
                 # A sort order often comes from a request, so a path must not lead to `_p_jar` or `__class__`.

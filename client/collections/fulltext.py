@@ -91,6 +91,7 @@ def _plan_word(word: Word, scope: QueryContext) -> PlanNode:
     fallback = ObjectFilter(scope, lambda: f"the word {word}", _matcher([word], scope))
     if not _index(scope).is_ready:
         return fallback
+    scope.searched.add(TEXT_INDEX)
     return IndexScan(scope.trees[TEXT_INDEX], [word.range], fallback, has_duplicates=word.is_prefix, reverse=True)
 
 

@@ -43,7 +43,7 @@ class IndexSet(NamedTuple):
         An attribute that occurs only in composite indexes gets an index that is not ready and has no tree. A key
         that is not ready becomes a unique index, because members may still lack the key.
         """
-        if not any(type(index) is IndexV2 or not index.is_ready for index in self.indexes.values()):
+        if not [index for index in self.indexes.values() if type(index) is IndexV2 or not index.is_ready]:
             return self
         indexes: dict[str, AnyIndex] = {}
         trees = {}
@@ -73,6 +73,7 @@ class IndexedCollection(Protocol[Member_co]):
 
     _p_jar: Any
     _p_oid: Any
+    _stored_defaults: frozenset[str]
 
     def index_set(self, *, flush: bool = False) -> IndexSet: ...
 

@@ -71,6 +71,7 @@ class Order:
         self._filter: PlanNode | None = None  # the other conditions, applied to those entries
         self._sorted_attributes = slice(0)  # the attributes of that index that provide the order
         if by:
+            scope.searched.add(by[0].name)
             self._choose_index()
 
     def start_after(self, position: Position) -> None:

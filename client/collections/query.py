@@ -22,7 +22,18 @@ from .fulltext import Ranking, parse
 from .index_set import IndexedCollection
 from .ordering import Order, SortField
 from .pages import Page, read_page
-from .planner import FullScan, Plan, PlanNode, QueryContext, plan_all, plan_and, plan_condition, plan_not, plan_or
+from .planner import (
+    VERIFIED_HITS,
+    FullScan,
+    Plan,
+    PlanNode,
+    QueryContext,
+    plan_all,
+    plan_and,
+    plan_condition,
+    plan_not,
+    plan_or,
+)
 from .search_syntax import Term
 
 Member = TypeVar("Member")
@@ -187,7 +198,7 @@ class Query(Generic[Member]):
             ValueError: An index or step is negative.
         """
         given = (part.start, part.stop, part.step) if isinstance(part, slice) else (part,)
-        if any(each is not None and each < 0 for each in given):
+        if min(filter(None, given), default=0) < 0:
             raise ValueError(
                 "a query does not support negative indexes: reverse it with order_by(..., reverse=True)"
             )
@@ -250,7 +261,9 @@ class Query(Generic[Member]):
             raise TypeError('values() requires attribute names, as in values("number", "total")')
         scope = QueryContext(self._collection, loads=False)
         fields = [Field(scope, name) for name in names]
-        columns = load_columns(scope, fields, list(self._member_ids(scope)))
+        member_ids = list(self._member_ids(scope))
+        columns = load_columns(scope, fields, member_ids)
+        scope.verify_hits([number.to_bytes(8) for number in member_ids[:VERIFIED_HITS]])
         values = [field.values(column) for field, column in zip(fields, columns, strict=True)]
         return [dict(zip(names, row, strict=True)) for row in zip(*values, strict=True)]
 

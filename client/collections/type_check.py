@@ -1,11 +1,13 @@
-"""Rejects searches for a value whose type contradicts the attribute's annotation.
+"""Compares searches and indexes with the members' class, where a mismatch would silently find nothing.
 
-Such a search would silently find nothing. It is allowed if the index does contain values of that type.
+A search for a value whose type contradicts the attribute's annotation is rejected, unless the index does contain
+values of that type.
 """
 
 from __future__ import annotations
 
 import builtins
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from datetime import date, time, timedelta
@@ -18,6 +20,7 @@ from uuid import UUID
 
 from persistent import Persistent
 
+from .declared import EACH, TEXTS, default_of
 from .index_set import IndexSet
 from .introspection import read_annotations
 from .sort_keys import (
@@ -47,7 +50,7 @@ _KIND_NAMES = {
 def require_searchable_type(index_set: IndexSet, name: str, kinds: Iterable[int]) -> None:
     """Raise TypeError if none of `kinds` matches the attribute's annotation or occurs in its index."""
     declared = declared_type(index_set, name)
-    kind = next((kind for cls, kind in _KINDS.items() if declared and issubclass(declared, cls)), None)
+    kind = declared and next((kind for cls, kind in _KINDS.items() if issubclass(declared, cls)), None)
     searched_kinds = set(kinds)
     if kind is None or not searched_kinds or kind in searched_kinds or not searched_kinds <= _KIND_NAMES.keys():
         return
@@ -84,13 +87,41 @@ def _may_hold(index_set: IndexSet, name: str, kinds: set[int]) -> bool:
 
 def declared_type(index_set: IndexSet, name: str) -> Any:
     """Return the class that the members' class annotates an attribute with, or None if it is unknown."""
-    db = getattr(index_set.jar, "db", None)
-    classes = None if db is None else getattr(db(), "classes", None)
-    if classes is None:  # the collection is open in a ZODB connection
-        return None
-    return _annotated_type(classes.find(*index_set.member_class.rsplit(".", 1)), name)
+    cls = find_member_class(index_set)
+    return None if cls is None else _annotated_type(cls, name)
 
 
+def find_member_class(index_set: IndexSet) -> Any:
+    classes = getattr(index_set.jar.db(), "classes", None)  # ZODB's database has none
+    return classes and classes.find(*index_set.member_class.rsplit(".", 1))
+
+
+def find_new_defaults(index_set: IndexSet, cls: Any) -> set[str]:
+    """Return the indexed attributes whose class default the members may lack, because it used to be None."""
+    found = set()
+    for index in index_set.indexes.values():
+        for position, name in enumerate(index.attributes):
+            if getattr(cls, name, None) is not None and index.defaults[position] is None:
+                default = default_of(cls, name)
+                if default if index.kind in (EACH, TEXTS) else default is not None:
+                    found.add(name)
+    return found and found - index_set.collection._stored_defaults
+
+
+def without_outdated_indexes(index_set: IndexSet) -> IndexSet:
+    """Return the set with the indexes on new class defaults marked as not ready, so that queries scan."""
+    if not (names := find_new_defaults(index_set, find_member_class(index_set))):
+        return index_set
+    _warn_once(
+        f"queries of {index_set.collection!r} scan for {min(names)}, which has a new default: call rebuild()"
+    )
+    outdated = {name: each for name, each in index_set.indexes.items() if names & {*each.attributes}}
+    return index_set._replace(
+        indexes={**index_set.indexes, **{name: each._replace(is_ready=False) for name, each in outdated.items()}}
+    )
+
+
+_warn_once = lru_cache(1000)(logging.getLogger(__name__).warning)
 _origin: Callable[[Any], Any] = get_origin
 
 

@@ -28,6 +28,7 @@ from . import revert as revert_module
 from .btrees import defer_load_error, has_lost_leaf, is_interior_node
 from .error_context import add_route_note, foreign_object_error, format_error, format_object
 from .field_defaults import DefaultJar, add_missing_defaults
+from .implicit_flush import UnfinishedObjects
 from .index_state_table import IndexStateTable
 from .index_update import IndexUpdater
 from .load_guard import NotLoaded
@@ -76,6 +77,7 @@ class Connection:
         self.read_set: ReadSet = ReadSet()
         self.index_state: IndexStateTable = IndexStateTable(self)
         self.indexing: IndexUpdater = IndexUpdater(self)
+        self.unfinished = UnfinishedObjects(self)
         self.has_lost_changes = False  # True if closing the database aborted uncommitted changes
         self.is_shared = False  # True while an event loop and a worker thread both use the connection
         self.keeps_objects = False  # True if its objects stay in use after the transaction, so it is not reused
@@ -250,7 +252,7 @@ class Connection:
         Returns:
             The oids of all objects that the transaction has created.
         """
-        return () if self._changes is None else self._changes.flush().new
+        return () if self._changes is None else self._changes.flush(is_implicit=True).new
 
     def blob_path(self, oid: bytes, serial: bytes) -> str:
         """Return the path of the file that holds the given revision of a blob."""
@@ -470,6 +472,8 @@ class Connection:
         obj._p_serial = serial
         self.cache.update_object_size_estimation(oid, len(data))
         obj._p_estimated_size = len(data)
+        if oid in self.unfinished.oids:
+            self.unfinished.loaded.append(oid)
         if oid in self.read_set.pending_nodes:
             self.read_set.add(obj)
         if self.strict_checker is not None:

@@ -86,7 +86,7 @@ def _write_objects(connection: ObjectWriter, start: Persistent, file: File) -> s
 def import_(connection: IndexingConnection, file: File, find_original: FindOriginal = lambda oid: None) -> Any:
     """Implement `Connection.import_`. See `rewrite_record` for `find_original`."""
     changes = connection.changes()
-    before = changes.savepoint()
+    before = changes.savepoint(is_implicit=True)
     oids: dict[bytes, bytes] = {}
     collections = []  # imported collections: their indexes contain old oids and must be rebuilt
 

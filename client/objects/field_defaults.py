@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from io import BytesIO
-from typing import Any
+from typing import Any, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
 
 from persistent import Persistent
@@ -22,6 +22,8 @@ from persistent import Persistent
 from ..zodb import POSException
 from ..zodb.pickles import Pickler
 
+#: A factory varies if this number of calls have different results, or if it names a clock, which changes slowly.
+FACTORY_SAMPLES, CLOCK_NAMES = 20, frozenset({"now", "utcnow", "today", "localtime", "gmtime", "strftime"})
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
 
@@ -35,7 +37,8 @@ def add_missing_defaults(obj: Persistent, state: Any) -> Any:
     factories = _default_factories(cls)
     if not factories or type(state) is not dict or factories.keys() <= state.keys():
         return state
-    return {name: _get_default(obj, name, make) for name, make in factories.items() if name not in state} | state
+    missing = [name for name in factories if name not in state and _is_constant(cls, name)]
+    return {name: _get_default(obj, name, factories[name]) for name in missing} | state
 
 
 def release_defaults(obj: Any) -> None:
@@ -50,6 +53,31 @@ def release_defaults(obj: Any) -> None:
 def _default_factories(cls: type) -> dict[str, Callable[[], Any]]:
     found = fields(cls) if is_dataclass(cls) else ()
     return {field.name: field.default_factory for field in found if field.default_factory is not MISSING}
+
+
+@lru_cache(1024)
+def _is_constant(cls: type, name: str) -> bool:
+    """Return whether a field's factory always has the same value. If not, reading a missing value will raise."""
+    make = _default_factories(cls)[name]
+    names = {getattr(make, "__name__", ""), *getattr(getattr(make, "__code__", None), "co_names", ())}
+    first = _inspect(make())[0]
+    if names.isdisjoint(CLOCK_NAMES) and all(_inspect(make())[0] == first for _ in range(FACTORY_SAMPLES)):
+        return True
+    if not hasattr(cls, name):
+        setattr(cls, name, _MissingField(f"{cls.__name__}.{name}"))
+    return False
+
+
+class _MissingField(NamedTuple):
+    """A descriptor that explains why an object lacks a field. Any stored value takes precedence."""
+
+    name: str
+
+    def __get__(self, obj: object, cls: object = None) -> NoReturn:
+        raise AttributeError(
+            f"the object was stored without {self.name}, whose default_factory would give it another value at "
+            "each load. Set the attribute in a migration step"
+        )
 
 
 def _get_default(owner: Persistent, name: str, make: Callable[[], Any]) -> Any:
@@ -68,17 +96,16 @@ def _get_default(owner: Persistent, name: str, make: Callable[[], Any]) -> Any:
 
 
 def _inspect(value: Any) -> tuple[bytes, dict[int, Any]]:
-    """Return the pickles of a value and of its unstored parts, and the persistent objects in them by identity."""
+    """Return the pickles of a value and of its unstored parts, and the persistent objects in them by number."""
     parts: list[Any] = []
-    seen: dict[int, Any] = {}
+    seen: dict[int, tuple[int, Any]] = {}  # each object's number, by identity
 
     def refer(part: Any) -> int | None:
         if not isinstance(part, Persistent):
             return None
         if part._p_oid is None and id(part) not in seen:
             parts.append(part)
-        seen[id(part)] = part
-        return id(part)
+        return seen.setdefault(id(part), (len(seen), part))[0]
 
     file = BytesIO()
     pickler = Pickler(file, refer)
@@ -86,7 +113,7 @@ def _inspect(value: Any) -> tuple[bytes, dict[int, Any]]:
         pickler.dump(value)
         for part in parts:  # the list grows
             pickler.dump(part.__getstate__())
-    return file.getvalue(), seen
+    return file.getvalue(), dict(seen.values())
 
 
 class _PartUnpickler(pickle.Unpickler):
@@ -96,8 +123,8 @@ class _PartUnpickler(pickle.Unpickler):
         super().__init__(BytesIO(pickles))
         self._objects = objects
 
-    def persistent_load(self, identity: int) -> Any:
-        return self._objects[identity]
+    def persistent_load(self, number: int) -> Any:
+        return self._objects[number]
 
     def setstate(self, part: Persistent) -> None:
         """Do nothing, because the caller sets the state."""

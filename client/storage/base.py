@@ -9,6 +9,7 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from ..routing.payload import Record
 from ..zodb import ConflictResolvingStorage, POSException
+from .indexed_records import may_have_index_state
 from .undo import Description, parse_undo_id, select_undoable, specification_filter
 
 
@@ -126,7 +127,8 @@ class BaseStorage(ConflictResolvingStorage):
         """Merge two concurrent changes of an object.
 
         If the registered database has a `resolve_conflict` method, that method is used instead of ZODB's conflict
-        resolution, because such a database finds classes in its own way.
+        resolution, because such a database finds classes in its own way. ZODB's resolution never merges an object
+        that a collection tracks, because the result might not match the indexes.
 
         Args:
             oid: The object id.
@@ -146,6 +148,10 @@ class BaseStorage(ConflictResolvingStorage):
         resolve = getattr(self._wrapper, "resolve_conflict", None)
         if resolve is not None:
             return bytes(resolve(self, oid, committedSerial, oldSerial, newpickle, committedData))
+        if any(
+            may_have_index_state(self._crs_untransform_record_data(each)) for each in (newpickle, committedData)
+        ):
+            raise POSException.ConflictError(oid=oid, serials=(committedSerial, oldSerial), data=newpickle)
         return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
 
     # ---- provided by subclasses --------------------------------------------------------------------------

@@ -35,6 +35,7 @@ from .errors import (
     transaction_too_large,
     zodb_errors,
 )
+from .indexed_records import INDEXED_MARK, PART_OF_MARK, warn_of_unindexed_write
 from .joint import GroupKey, VoteGroups, in_same_cluster
 from .reservations import Reservation
 from .snapshot_reader import SnapshotReader
@@ -112,6 +113,7 @@ class Storage(ConflictResolver, Protocol):
     cache: RecordCache
     delivery_timeout: float
 
+    def getName(self) -> str: ...  # noqa: N802
     def getTid(self, oid: bytes) -> bytes: ...  # noqa: N802
 
 
@@ -166,6 +168,8 @@ class ActiveTransaction:
         if self._undo_bases and serial and (base := self._undo_bases.get(oid)) and serial > base:
             self.storage.cluster.metrics.count_conflict("write")
             raise POSException.ConflictError(oid=oid, serials=(serial, base))
+        if (INDEXED_MARK in data or PART_OF_MARK in data) and not hasattr(self.transaction, "maintains_indexes"):
+            warn_of_unindexed_write(self.storage.getName())
         self._put(Record(oid, serial or Z64, data))
 
     def restore(self, oid: bytes, data: bytes | None, hint: bytes | None) -> None:

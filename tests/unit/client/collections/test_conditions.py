@@ -72,6 +72,7 @@ def test_an_empty_tuple_is_not_a_type_error(connection):
 def test_a_single_persistent_container(connection, cls, expected):
     container = cls({"a": 1})
     books = connection.root["books"] = Collection(Book, indexes=["shelf"])
+    connection.add(container)  # a list without an oid would be taken for a forgotten each()
     books.update([Book(0, shelf=container), Book(1, shelf="a"), Book(2, shelf="b")])
     connection.savepoint()
     assert sorted(book.isbn for book in books.find(shelf=one_of(container))) == expected

@@ -1,0 +1,110 @@
+"""Makes a flush that the application has not asked for, such as a large transaction's query, lose no change.
+
+Until a changed object is stored, the application may change its plain lists without marking it again. An implicit
+flush therefore leaves such an object *unfinished*: it is stored again if it is still loaded, or was loaded again,
+at the next flush. It is unloaded only if nothing else refers to its plain values.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from persistent import Persistent, PickleCache
+from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
+
+from .record_kinds import is_index_node
+
+#: A flush of up to this number of unfinished objects unloads none of them.
+MAX_KEPT_OBJECTS = 100
+_SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None), type, Decimal, UUID, PickleCache})
+#: Like scalars, values of these types cannot change, or they report their own changes.
+_TRACKED_TYPES = (Persistent, type, date, time, timedelta, Enum)
+
+
+class UnfinishedObjects:
+    """The unfinished objects of a connection's current transaction."""
+
+    def __init__(self, connection: Any) -> None:
+        self.oids: set[bytes] = set()
+        self.loaded: list[bytes] = []  # the `oids` that may be loaded without being marked as changed
+        self.allowance = 0  # the number of changes that do not count towards the next flush
+        self._connection = connection
+        self._stored_again = 0
+        self._unloaded: list[bytes] = []
+        self._kept: set[bytes] = set()  # unchanged objects with plain values, which may yet be marked as changed
+
+    def record_store(self, obj: Any) -> None:
+        if _find_plain_values(obj):
+            self._stored_again += obj._p_oid in self.oids
+            self.oids.add(obj._p_oid)
+            self.loaded.append(obj._p_oid)
+
+    def mark_changed(self) -> None:
+        """Mark the unfinished objects that are loaded as changed."""
+        while self.loaded:
+            if (obj := self._connection.cache.get(self.loaded.pop())) is not None and obj._p_changed is False:
+                obj._p_changed = True
+
+    def shrink_cache(self) -> None:
+        """Unload what cannot lose a change, after a flush. The other unfinished objects are marked as changed."""
+        cache, oids = self._connection.cache, self.loaded if len(self.loaded) > MAX_KEPT_OBJECTS else []
+        self._unloaded += oids[: cache.cache_size - len(self._unloaded)]
+        for obj in map(cache.get, oids):
+            if obj is not None and not _has_shared_value(obj):
+                obj._p_deactivate()
+        self.mark_changed()
+        self.allowance = 2 * len(self._connection.registered) + min(2 * self._stored_again, cache.cache_size)
+        self._stored_again = 0
+        for oid, obj in cache.lru_items():
+            is_too_large = 0 < cache.cache_size_bytes < cache.total_estimated_size
+            if cache.cache_non_ghost_count <= cache.cache_size and not is_too_large:
+                break
+            if oid in self._kept or _find_plain_values(obj):
+                self._kept.add(oid)
+            else:
+                obj._p_deactivate()
+
+    def reload(self) -> None:
+        """Load as many unloaded objects as the cache holds, so that new ones keep their state after an abort."""
+        while self._unloaded:
+            with suppress(Exception):
+                self._connection.get_loaded(self._unloaded.pop())
+
+
+def _find_plain_values(obj: Any) -> list[Any]:
+    """Return the values in a loaded object that can change without marking the object as changed."""
+    attributes = getattr(obj, "__dict__", None)
+    items = obj.data if attributes and isinstance(obj, (PersistentList, PersistentMapping)) else None
+    return [] if is_index_node(obj) else _list_plain((obj, attributes, items), obj._p_jar)
+
+
+def _list_plain(parts: tuple[Any, ...], jar: object = None) -> list[Any]:
+    """Return the plain values that `parts` refer to directly. A tuple counts only if it contains such a value."""
+    found, ignored = {}, {*map(id, parts), id(jar)}
+    for value in gc.get_referents(*parts):
+        if (cls := type(value)) in _SCALAR_TYPES or id(value) in ignored:
+            continue
+        if _list_plain((value,)) if cls is tuple else not issubclass(cls, _TRACKED_TYPES):
+            found[id(value)] = value
+    return [*found.values()]
+
+
+def _has_shared_value(obj: Any) -> bool:
+    """Return whether anything but its container refers to one of an object's plain values, at any depth."""
+    container: list[Any] = [[]]
+    value = container[0]
+    unshared_count, values = sys.getrefcount(value), _find_plain_values(obj)
+    while values:
+        value = values.pop()
+        if sys.getrefcount(value) > unshared_count:
+            return True
+        values += _list_plain((value,))
+    return False
