@@ -22,6 +22,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftstorage.proto.util.encoding import EncodingError, decode_text
+
 from .databases import is_valid_name
 from .storage_pb2 import Request, needs
 
@@ -160,8 +162,8 @@ def new_token(name: str, roles: Iterable[Role]) -> tuple[str, Token]:
 def read_tokens(path: str | Path) -> tuple[Token, ...]:
     """Read the token file at `path`. Raises TokenError if it is unreadable or invalid."""
     try:
-        text = Path(path).read_text(encoding="utf-8")
-    except (OSError, UnicodeError) as error:
+        text = decode_text(Path(path).read_bytes())
+    except (OSError, EncodingError) as error:
         raise TokenError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
     tokens = []
     for number, words in enumerate(_split_lines(text), 1):
@@ -184,7 +186,7 @@ def read_token_file_words(path: str | Path) -> set[str]:
     Raises OSError if the file cannot be read.
     """
     return {
-        word for words in _split_lines(Path(path).read_text(encoding="utf-8", errors="replace")) for word in words
+        word for words in _split_lines(decode_text(Path(path).read_bytes(), errors="replace")) for word in words
     }
 
 

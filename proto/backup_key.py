@@ -8,6 +8,7 @@ import stat
 from pathlib import Path
 
 from raftstorage.proto.util import bech32
+from raftstorage.proto.util.encoding import decode_text
 
 IDENTITY_BYTES = 32
 MAX_KEY_FILE_BYTES = 64 << 10
@@ -49,7 +50,7 @@ def load_key(location: str | os.PathLike[str]) -> BackupKey:
         if not stat.S_ISREG(path.stat().st_mode):  # a command reads the file more than once
             raise ValueError(f"{problem}: it must be a regular file, not a directory or a pipe")
         with path.open("rb") as file:
-            text = file.read(MAX_KEY_FILE_BYTES).decode("utf-8-sig", "replace")
+            text = decode_text(file.read(MAX_KEY_FILE_BYTES), errors="replace")
     except OSError as error:
         raise ValueError(f"{problem}: {error.strerror}") from None
     lines = [line for line in map(str.strip, text.lower().splitlines()) if line and not line.startswith("#")]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import difflib
 import os
 import re
@@ -14,6 +13,7 @@ from typing import Any
 
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
 from raftstorage.proto.stores.locations import parse_location
+from raftstorage.proto.util.encoding import EncodingError, decode_text
 from raftstorage.proto.util.paths import expand_path
 from raftstorage.proto.util.text import parse_duration, parse_size
 
@@ -203,23 +203,13 @@ def _read_file(path: Path, options: Mapping[str, Any]) -> dict[str, list[str]]:
 
 
 def _read_text(path: Path) -> str:
-    """Read a UTF-8 or UTF-16 file, with or without a byte order mark, and normalize its line endings."""
+    """Read the configuration file, and normalize its line endings."""
     try:
-        data = path.read_bytes()
+        return re.sub(r"\r+\n|\r", "\n", decode_text(path.read_bytes()))
     except OSError as error:
         raise SettingsError(f"cannot read the configuration file {path}: {error.strerror}") from None
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif b"\0" in data[:2]:
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
-    else:
-        encoding = "utf-8"
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = data[: error.start].decode(encoding, "replace").count("\n") + 1
-        raise SettingsError(f"{path}, line {line}: not valid {encoding.upper()}; save the file as UTF-8") from None
-    return re.sub(r"\r+\n|\r", "\n", text.lstrip("\ufeff"))
+    except EncodingError as error:
+        raise SettingsError(f"{path}, {error}") from None
 
 
 def _locate_key(path: Path, text: str, key: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,6 +11,7 @@ from raftstorage.ops.errors import require_cryptography
 from raftstorage.ops.options import JsonOption, duration_option
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.auth import new_token, parse_role, read_tokens
+from raftstorage.proto.util.encoding import decode_text, detect_encoding
 from raftstorage.proto.util.text import format_count
 from rich.console import Console
 from rich.table import Table
@@ -218,8 +218,10 @@ def token(
     if file.exists():
         read_tokens(file)
     with file.open("a+b") as lines:
-        lines.seek(max(0, lines.seek(0, os.SEEK_END) - 1))
-        lines.write((b"" if lines.read() in (b"", b"\n") else b"\n") + known.line.encode() + b"\n")
+        lines.seek(0)
+        data = lines.read()
+        separator = "" if decode_text(data)[-1:] in ("", "\n") else "\n"
+        lines.write(f"{separator}{known.line}\n".encode(detect_encoding(data)))
     print_result(secret, fields, as_json)
 
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Generic, NamedTuple, TypeVar
 
 import grpc
+from raftstorage.proto.util.encoding import EncodingError, decode_text, detect_encoding
 from raftstorage.proto.util.extras import missing_extra_message
 
 log = logging.getLogger(__name__)
@@ -178,6 +179,11 @@ class TlsFiles:
         return TlsMaterial(authority, certificate, key), ""
 
     def _explain_error(self, path: Path, error: ssl.SSLError) -> str:
+        for each in filter(None, (self.ca, self.certificate, self.key)):
+            with suppress(OSError):  # OpenSSL reads the files itself, so they cannot be decoded for it
+                data = each.read_bytes()
+                if b"-----BEGIN" not in data and "-----BEGIN" in decode_text(data, errors="replace"):
+                    return f"{each} is in {detect_encoding(data).upper()}: save it as UTF-8"
         if path == self.ca:
             return f"{path} contains no CA certificate"
         if error.reason == "KEY_VALUES_MISMATCH":
@@ -444,9 +450,9 @@ def client_access(
 
 def _read_token(path: Path) -> str:
     try:
-        token = path.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeError) as error:
+        token = decode_text(path.read_bytes()).strip()
+    except (OSError, EncodingError) as error:
         raise TlsError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
-    if not token:
+    if not token or not token.isascii():
         raise TlsError(f"{path} contains no token")
     return token

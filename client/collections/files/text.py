@@ -11,16 +11,13 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
+from raftstorage.proto.util.encoding import EncodingError, decode_text
+
 from ..errors import InvalidFile
 
 #: A path, or an open file in text or binary mode.
 File = str | os.PathLike[str] | IO[str] | IO[bytes]
 
-#: UTF-32 comes first, because its little-endian mark starts with the mark of UTF-16.
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"), (codecs.BOM_UTF32_BE, "utf-32"), (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
-)  # fmt: skip
 _WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 #: Output is collected in memory up to this size, and in a temporary file beyond it.
 MAX_SPOOLED_BYTES = 1 << 20
@@ -43,17 +40,11 @@ def read_text(file: File, encoding: str | None) -> str:
 def _decode(data: bytes, encoding: str | None) -> str:
     if data.startswith(_WORKBOOK_SIGNATURES):
         raise InvalidFile("the file is a workbook or an archive, not text: save the sheet as CSV")
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), encoding)
-    if encoding is None and len(data) > 1 and data[:2].count(0) == 1:  # UTF-16 without a mark
-        encoding = "utf-16-le" if data[0] else "utf-16-be"
     try:
-        return data.decode(encoding or "utf-8")
-    except UnicodeDecodeError as error:
-        # Almost any bytes are valid in every legacy encoding, so a guess could silently produce wrong letters.
-        line = len((data[: error.start].decode(encoding or "utf-8", "replace") + ".").splitlines())
+        return decode_text(data, encoding)
+    except EncodingError as error:
         raise InvalidFile(
-            f"line {line}: the byte 0x{data[error.start]:02x} is not valid {encoding or 'UTF-8'}. Save the file "
-            'as UTF-8, or pass its encoding, such as encoding="cp1252" for Excel in Western countries'
+            f'{error}, or pass its encoding, such as encoding="cp1252" for Excel in Western countries'
         ) from None
 
 

@@ -41,9 +41,9 @@ def test_every_unicode_encoding_is_read(tmp_path: Path, mark: bytes, encoding: s
     [
         (
             TEXT.encode("latin-1"),
-            r"not in UTF-8: line 1 has the byte 0xdf, which suggests a legacy encoding .* UTF-8",
+            r"line 1: the byte 0xdf is not valid UTF-8. Save the file as UTF-8",
         ),
-        (TEXT.replace("ß", "ss").encode("cp1252"), r"not in UTF-8: line 3 has the byte 0xeb"),
+        (TEXT.replace("ß", "ss").encode("cp1252"), r"line 3: the byte 0xeb is not valid UTF-8"),
         (b"FS21" + bytes(40), r"written by Python 2.* convert it first.*zodbupdate .*--convert-py3"),
         (gzip.compress(b"FS30" + bytes(100), mtime=0), "is compressed: decompress it with gunzip first"),
         (b"\x89PNG\r\n\x1a\n\0\0", "neither a Data.fs nor a configuration file"),
