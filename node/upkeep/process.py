@@ -106,7 +106,9 @@ class JobProcess:
             )
             self._pipes = pipes.pop_all()
         self.pid = self._process.pid
-        with suppress(OSError):  # when memory runs out, Linux then kills the job and not the node
+        # When the machine's memory runs out, Linux then kills the job and not the node. Kubernetes instead kills
+        # all processes of a container that reaches its limit.
+        with suppress(OSError):
             Path(f"/proc/{self.pid}/oom_score_adj").write_text("1000")
 
     def _handle_report(self, line: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import pickle
 import resource
 import subprocess
@@ -11,7 +12,7 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-from raftstorage.ops.inspection.memory_limit import limit_memory
+from raftstorage.ops.inspection.memory_limit import limit_memory, measure_container_room
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64, z64
 
@@ -90,3 +91,21 @@ def test_an_existing_limit_is_kept_and_a_new_limit_is_removed():
         with limit_memory():
             assert resource.getrlimit(resource.RLIMIT_DATA) == (soft - 1, hard)
     assert resource.getrlimit(resource.RLIMIT_DATA) == before
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "files", "room"),
+    [
+        ("0::/", {"memory.max": "1000\n", "memory.stat": "anon 300\nfile 600\n"}, 700),
+        ("0::/", {"memory.max": "max\n", "memory.stat": "anon 300\n"}, math.inf),
+        ("0::/pod/app", {"pod/memory.max": "500", "pod/memory.stat": "anon 400", "pod/app/memory.max": ""}, 100),
+        ("4:memory:/host", {"memory/memory.limit_in_bytes": "900", "memory/memory.stat": "total_rss 50"}, 850),
+        ("0::/", {}, math.inf),
+    ],
+)
+def test_the_room_in_a_container_is_read_from_mock_cgroup_files(tmp_path, cgroup, files, room):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()} | {"proc/self/cgroup": cgroup}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert measure_container_room(tmp_path) == room
