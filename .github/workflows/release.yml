@@ -19,7 +19,7 @@ jobs:
       - run: .ci/release
         env:
           TAG: ${{ github.ref_name }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: raftstorage-${{ github.ref_name }}
           path: dist/

@@ -35,7 +35,11 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update -q
-          apt-get install -q -y --no-install-recommends iproute2
+          apt-get install -q -y --no-install-recommends iproute2 npm
+      - uses: mamba-org/setup-micromamba@v2  # for SeaweedFS, without which the tests of a real S3 server skip
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Run all checks
         run: .ci/run tests
       - name: Test the lowest dependency versions
