@@ -77,9 +77,10 @@ class Field:
         ]
 
     def _by_key(self, value: Any, *, folds: bool, is_whole: bool) -> dict[Key, Any]:
-        has_items = not is_whole and (
-            value is not None if self.has_items and not self._rest else is_container(value)
-        )
+        is_declared = self.has_items and not self._rest
+        if is_declared and self._index and not self._index.is_ready:
+            self._index.indexed_value({self._first: value})  # raises for a value that the index would refuse
+        has_items = value is not None if is_declared else not is_whole and is_container(value)
         found: dict[Key, Any] = {}
         for item in value if has_items else (value,):
             for referred in references_in(item) if type(item) not in SCALAR_TYPES else ():

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date, datetime
+from itertools import count
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from persistent import Persistent
@@ -155,3 +158,26 @@ def test_a_default_that_this_transaction_replaced_is_an_ordinary_object(db):
         connection.savepoint()
         old.append("unrelated")
         assert not garage._p_changed
+
+
+@pytest.mark.parametrize("factory", [uuid4, date.today, lambda: [datetime.now().date()], count().__next__])
+def test_a_default_that_varies_needs_a_migration(monkeypatch, factory):
+    new = [
+        ("id", Any, field(default_factory=factory)),
+        ("day", Any, field(default_factory=lambda: date(2020, 1, 1))),
+    ]
+    cls = make_dataclass("Garage", new, bases=(Persistent,), eq=False)
+    cls.__module__ = __name__
+    monkeypatch.setitem(globals(), "Garage", cls)
+    with open_database("memory:") as db, db.transaction() as connection:
+        garage = connection.root.garage = cls.__new__(cls)  # as stored before the fields existed
+        connection.savepoint()
+        garage._p_deactivate()
+        assert garage.day == date(2020, 1, 1)
+        with pytest.raises(AttributeError, match="migration step"):
+            _ = garage.id
+        garage.id = value = factory()
+        connection.savepoint()
+        garage._p_deactivate()
+        assert garage.id == value
+        assert cls().id is not None

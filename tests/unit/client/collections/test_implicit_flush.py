@@ -1,0 +1,116 @@
+"""A query never changes what is stored, whatever the flush thresholds are, and its memory stays bounded."""
+
+import io
+
+import pytest
+import transaction
+from persistent.list import PersistentList
+from raftstorage.client import open as open_database
+from raftstorage.client.collections import Collection, each
+from raftstorage.client.objects import index_update
+
+from tests.unit.client.collections.invoices import Thing
+from tests.unit.client.collections.thresholds import each_threshold, set_thresholds
+
+
+class Box:
+    def __init__(self):
+        self.items = []
+
+
+def delete_matches(connection):
+    scraps = connection.root.scraps
+    scraps.update(Thing(n=n) for n in range(3))
+    scraps.find().delete()
+
+
+def revert(connection):
+    with connection.db().at(connection.db().storage.lastTransaction()) as past:
+        connection.revert(past.root.scraps)
+
+
+#: The calls that may flush the transaction without being asked to.
+FLUSHES = {
+    "query": lambda connection: connection.root.things.find(n=0).count(),
+    "check": lambda connection: connection.root.things.check(),
+    "delete": delete_matches,
+    "export": lambda connection: connection.export(connection.root.scraps, io.BytesIO()),
+    "copy": lambda connection: connection.copy(connection.root.scraps),
+    "revert": revert,
+}
+#: How to create a value that has a plain list, and how to get the list.
+SHAPES = {
+    "list": (list, lambda value: value),
+    "in a dict": (lambda: {"a": []}, lambda value: value["a"]),
+    "in a tuple": (lambda: (1, []), lambda value: value[1]),
+    "in an instance": (Box, lambda value: value.items),
+    "in a PersistentList": (lambda: PersistentList([[]]), lambda value: value[0]),
+}
+
+
+@pytest.fixture
+def connection():
+    with open_database("memory:", cache_objects=1) as db, db.connect(transaction.TransactionManager()) as opened:
+        opened.root.things = Collection(Thing, key="n", indexes=[each("tags")])
+        opened.root.scraps = Collection(Thing, indexes=["n"])
+        opened.transaction_manager.commit()
+        yield opened
+        opened.abort()
+
+
+@each_threshold
+@pytest.mark.parametrize("flush", FLUSHES)
+@pytest.mark.parametrize("shape", SHAPES)
+def test_later_changes_of_plain_lists_are_stored(connection, monkeypatch, shape, flush, threshold):
+    set_thresholds(monkeypatch, threshold)
+    (create, find_list), things = SHAPES[shape], connection.root.things
+    things.update(Thing(n=n, value=create()) for n in range(2))
+    connection.transaction_manager.commit()
+    things.update(Thing(n=n, value=create()) for n in range(2, 6))
+    find_list(things[0].value).append("x")  # reported only after the flush
+    kept_lists, kept_value, kept_member = [find_list(things[n].value) for n in (1, 2)], things[3].value, things[4]
+    for n in (6, 7):
+        things.add(Thing(n=n, value=create()))
+        FLUSHES[flush](connection)
+    for found in (*kept_lists, *map(find_list, (kept_value, kept_member.value, things[5].value))):
+        found.append("x")
+    for n in (0, 1):
+        (things[n].value if shape == "in a PersistentList" else things[n])._p_changed = True
+    connection.transaction_manager.commit()
+    connection.cache.minimize()
+    assert [find_list(things[n].value) for n in range(6)] == [["x"]] * 6
+
+
+@each_threshold
+def test_a_query_sees_a_later_change_of_an_indexed_list(connection, monkeypatch, threshold):
+    set_thresholds(monkeypatch, threshold)
+    things = connection.root.things
+    for n in range(5):
+        thing = things.add(Thing(n=n, tags=[]))
+        assert things.find(tags="x").count() == n
+        thing.tags.append("x")
+
+
+@each_threshold
+def test_new_objects_can_be_added_again_after_an_abort(monkeypatch, threshold):
+    set_thresholds(monkeypatch, threshold)
+    new = [Thing(n=n, lines=[n]) for n in range(5)]
+    with open_database("memory:") as db, db.transaction() as connection:
+        for _ in range(2):
+            connection.abort()
+            things = connection.root.things = Collection(Thing, indexes=["n"])
+            things.update(new)
+            assert things.find(n=3).one().lines == [3]
+
+
+def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch):
+    monkeypatch.setattr(index_update, "MAX_UNFLUSHED_CHANGES", 150)
+    things, peak = connection.root.things, 0
+    for n in range(1000):
+        thing = things.add(Thing(n=n, lines=[], options={"sizes": [1]}))
+        first = things.find(n=0).one()
+        thing.lines.append(first.n)
+        peak = max(peak, connection.cache.cache_non_ghost_count + len(connection.new_objects))
+    connection.transaction_manager.commit()
+    assert peak < 200
+    assert all(thing.lines == [0] for thing in things)

@@ -1,0 +1,166 @@
+"""Indexes that other writers or a changed class have made stale are detected, and can be repaired."""
+
+import pytest
+import transaction
+import ZODB
+from persistent import Persistent
+from persistent.list import PersistentList
+from raftstorage.client import ClientStorage, ConflictError, UndoError
+from raftstorage.client import open as open_database
+from raftstorage.client.collections import Collection, each, maintenance
+from raftstorage.client.objects.index_audit import IndexMismatch
+from zc.zlibstorage import ZlibStorage
+from ZODB.FileStorage import FileStorage
+
+from tests.unit.client.collections.invoices import Thing
+
+
+def commit(connection):
+    connection.transaction_manager.commit()
+    return connection.db().storage.lastTransaction()
+
+
+def add_things(connection, cls=Thing):
+    things = connection.root.things = Collection(cls, key="n", indexes=["size", each("tags")], text=["title"])
+    things.update(cls(n=n, size=n, tags=PersistentList(["old"]), title="old") for n in range(3))
+    return things
+
+
+def test_changes_through_zodb_are_reported(tmp_path, caplog):
+    with open_database(f"embedded:{tmp_path}") as db:
+        db.run(add_things)
+        start = db.storage.lastTransaction()
+    assert not caplog.text
+    zodb, tids = ZODB.DB(ClientStorage(f"embedded:{tmp_path}")), []
+    for change in (lambda thing: setattr(thing, "size", 9), lambda thing: thing.tags.clear(), lambda thing: 0):
+        with zodb.transaction() as connection:
+            thing = connection.root.things[len(tids)]
+            thing.note = change(thing)
+        tids.append(zodb.lastTransaction())
+    zodb.close()
+    assert caplog.text.count("indexes are not updated") == 1
+    with open_database(f"embedded:{tmp_path}") as db, db.transaction() as connection:
+        things = connection.root.things
+        found = [" ".join(things.check(since)) for since in (start, *tids)]
+        assert [("size" in text, "tags" in text) for text in found[:2]] == [(True, True), (False, True)]
+        assert found[2:] == ["", ""]
+        things.rebuild()
+        assert things.check(start) == []
+
+
+class Converted(Thing):
+    converts = False
+
+    def __setstate__(self, state):
+        changes = {"size": 7, "tags": ["new"], "title": "new"} if self.converts else {}
+        super().__setstate__(state | changes)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda things: things.find(size=1).first(),
+        lambda things: list(things.find(tags="old")),
+        lambda things: list(things.search("old")),
+        lambda things: things.find().order_by("size").page(2).items,
+        lambda things: things.find(size=1).values("n"),
+    ],
+)
+def test_a_hit_that_contradicts_its_index_raises(connection, monkeypatch, query):
+    things = add_things(connection, Converted)
+    commit(connection)
+    monkeypatch.setattr(Converted, "converts", True)
+    connection.cache.minimize()
+    for _ in range(2):
+        with pytest.raises(LookupError, match=r"rebuild\(\)"):
+            query(things)
+    assert len(list(things)) == len(list(things.find(n=1))) + 2  # answers that are right stay available
+    things.rebuild()
+    connection.sync()
+    query(things)
+    assert things.find(size=7).count() == 3
+
+
+class Task(Persistent):
+    size = tags = title = None
+
+
+class Chore(Task):
+    size = tags = title = None
+
+
+@pytest.mark.parametrize("cls", [Task, Chore])
+@pytest.mark.parametrize("index", ["size", ("size", "title")])
+def test_queries_agree_with_a_new_class_default(connection, monkeypatch, cls, index):
+    tasks = connection.root.tasks = Collection(Task, indexes=[index, each("tags")], text=["title"])
+    tasks.add(cls())
+    commit(connection)
+    for name, value in {"size": 0, "tags": ("new",), "title": "new"}.items():
+        monkeypatch.setattr(cls, name, value)
+    for _ in ("before", "after"):
+        (task,) = tasks
+        counts = [query.count() for query in (tasks.find(size=0), tasks.find(tags="new"), tasks.search("new"))]
+        assert (counts, tasks.find().distinct("size")) == ([task.size == 0] * 3, [task.size])
+        tasks.rebuild()
+        connection.sync()
+    assert "scanning" not in tasks.find(size=0, tags="new").explain()
+
+
+@pytest.mark.parametrize("path", ["undo", "replay"])
+def test_the_audit_refuses_wrong_entries(connection, monkeypatch, path):
+    """A defect of the index code is simulated by a mock that removes no entries."""
+    things, db = add_things(connection), connection.db()
+    commit(connection)
+    things[0].size = 9
+    if path == "undo":
+        tid = commit(connection)
+    else:
+        db.run(lambda other: other.root.things.update(Thing(n=n, size=n) for n in range(10, 200)))
+        things.find(size=9).count()
+    monkeypatch.setattr(maintenance, "_remove_entries", lambda *_: None)
+    with pytest.raises(UndoError if path == "undo" else ConflictError, match="would be inconsistent"):
+        db.undo(tid) if path == "undo" else commit(connection)
+
+
+def test_the_audit_refuses_a_raw_record_but_ignores_older_damage(connection):
+    things = add_things(connection)
+    commit(connection)
+    oid, storage = things[0]._p_oid, connection.db().storage
+
+    def rename(old, new):
+        record, serial = connection.load(oid)
+        connection.changes().flush()
+        connection.changes().put(oid, record.replace(old, new), None, serial)
+        connection.invalidate([oid])
+        commit(connection)
+
+    with pytest.raises(IndexMismatch, match="would be inconsistent"):
+        rename(b"old", b"new")
+    connection.abort()
+    record, serial = connection.load(oid)
+    storage.tpc_begin(metadata := ZODB.Connection.TransactionMetaData())
+    storage.store(oid, serial, record.replace(b"old", b"new"), "", metadata)
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    connection.sync()
+    rename(b"new", b"new")
+
+
+class Stock(Thing):
+    def _p_resolveConflict(self, old, theirs, ours):
+        return {**ours, "size": theirs["size"] + ours["size"] - old["size"]}
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "FileStorage"])
+def test_no_storage_merges_index_state(tmp_path, kind):
+    location = str(tmp_path / "db")
+    storage = ZlibStorage(ClientStorage(f"embedded:{location}")) if kind == "wrapper" else FileStorage(location)
+    with open_database(storage) as db, db.connect(transaction.TransactionManager()) as connection:
+        things = connection.root.things = Collection(Stock, indexes=["size"])
+        stock = connection.root.stock = things.add(Stock(size=0))
+        commit(connection)
+        stock.size = 0
+        db.run(lambda other: setattr(other.root.stock, "size", 5))
+        with pytest.raises(ConflictError):
+            commit(connection)
+        connection.abort()

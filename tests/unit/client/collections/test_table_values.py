@@ -1,0 +1,166 @@
+"""An index never changes an answer: every kind of value against every kind of index and query.
+
+Member 1 has a low value, member 2 a high value, and member 3 has None. An expected result has one word for each
+of QUERIES: the numbers of the members that it finds, "-" for none, or "!" for an error.
+"""
+
+from collections import deque
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from itertools import product
+from uuid import UUID
+
+import pytest
+from BTrees.OOBTree import OOTreeSet
+from persistent import Persistent
+from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
+from raftstorage.client.collections import Collection, at_least, each, nocase, not_, one_of
+
+from tests.unit.client.collections.invoices import Thing
+from tests.unit.client.collections.thresholds import each_threshold, sample, set_thresholds
+
+
+class Color(Enum):
+    BLUE, RED = "blue", "red"
+
+
+class Folder(PersistentMapping):
+    __hash__, __eq__ = Persistent.__hash__, Persistent.__eq__
+
+    def __init__(self, *names):
+        super().__init__(dict.fromkeys(names))
+        self.title = "folder"
+
+
+def numbers(members):
+    return [member.n for member in members]
+
+
+QUERIES = {
+    "equal": lambda find, low, high: sorted(numbers(find(v=low))),
+    "not": lambda find, low, high: sorted(numbers(find(v=not_(low)))),
+    "one of": lambda find, low, high: sorted(numbers(find(v=one_of([low, high])))),
+    "none": lambda find, low, high: sorted(numbers(find(v=None))),
+    "range": lambda find, low, high: sorted(numbers(find(v=at_least(high)))),
+    "order": lambda find, low, high: numbers(find().order_by("-v").page(5)),
+    "groups": lambda find, low, high: list(find().group_by("v").min("n").values()),
+}
+INDEXES = {
+    "none": {},
+    "plain": {"indexes": ["v"]},
+    "unique": {"unique": ["v"]},
+    "nocase": {"indexes": [nocase("v")]},
+    "composite": {"indexes": [("v", "n")]},
+    "each": {"indexes": [each("v")]},
+}
+ORDERED = "1 23 12 3 2 213 312"
+UNORDERED = "1 23 12 3 ! 213 312"
+ITEMS = "1 23 12 3 2 ! 312"
+#: The collection does not accept the member.
+REFUSED = "refused"
+
+
+def scalar(low, high, expected=ORDERED):
+    return lambda: (low, high, low, high), expected, expected, REFUSED
+
+
+def container(cls, undeclared=ORDERED, whole=REFUSED, by_item=ITEMS):
+    return lambda: (cls(["a"]), cls(["b"]), "a", "b"), undeclared, whole, by_item
+
+
+def reference(create_low, create_high, by_item=REFUSED):
+    return lambda: (create_low(), create_high()) * 2, UNORDERED, UNORDERED, by_item
+
+
+#: For each kind: a function that returns the two values and the two values to search for, and the results without
+#: an index, with an index of whole values, and with `each`.
+VALUES = {
+    "int": scalar(1, 2),
+    "mixed numbers": scalar(Decimal("1.5"), 2.5),
+    "bool": scalar(False, True),
+    "str": scalar("a", "b"),
+    "bytes": scalar(b"a", b"b"),
+    "date": scalar(date(2020, 1, 1), datetime(2020, 1, 2, 12, tzinfo=UTC)),
+    "time": scalar(time(1), time(2)),
+    "timedelta": scalar(timedelta(1), timedelta(2)),
+    "UUID": scalar(UUID(int=1), UUID(int=2)),
+    "enum": scalar(Color.BLUE, Color.RED, UNORDERED),
+    "Fraction": (lambda: (Fraction(1, 2), Fraction(3, 2), 0.5, 1.5), "! ! ! 3 ! ! !", REFUSED, REFUSED),
+    "tuple": (lambda: (("a",), ("b",)) * 2, ORDERED, ORDERED, "- 123 - 3 - ! 312"),
+    "items of a tuple": container(tuple, "- 123 - 3 - 213 312", "- 123 - 3 - 213 312"),
+    "list": container(list),
+    "set": container(set),
+    "dict": container(dict.fromkeys),
+    "deque": container(deque, "! ! ! 3 ! ! !", by_item=REFUSED),
+    "PersistentList": container(PersistentList, whole="! ! ! 3 ! 213 !"),
+    "PersistentMapping": container(PersistentMapping.fromkeys, whole="! ! ! 3 ! 213 !"),
+    "OOTreeSet": container(OOTreeSet, "! ! ! 3 ! 213 312", "! ! ! 3 ! 213 312", REFUSED),
+    "reference": reference(Thing, Thing),
+    "folder": reference(lambda: Folder("a"), lambda: Folder("b"), "- 123 - 3 ! ! 312"),
+    "empty folder": reference(Folder, Folder, "- 123 - 123 ! ! 1"),
+}
+#: The index has the members from the start, before or after their commit; is still empty; or has been rebuilt.
+STATES = ("uncommitted", "committed", "scanned", "rebuilt")
+
+
+def run_cell(connection, kind, index, state):
+    first, second, low, high = VALUES[kind][0]()
+    for value in (first, second):
+        if isinstance(value, Persistent):
+            connection.add(value)
+    is_declared_later = state in ("scanned", "rebuilt")
+    things = connection.root.things = Collection(Thing, **({} if is_declared_later else INDEXES[index]))
+    try:
+        things.update(Thing(n=n, v=value) for n, value in enumerate((first, second, None), 1))
+        if is_declared_later:
+            connection.transaction_manager.commit()
+            things.declare(**INDEXES[index])
+        if state != "uncommitted":
+            connection.transaction_manager.commit()
+        if state == "rebuilt":
+            things.rebuild()
+            connection.sync()
+    except TypeError:
+        connection.abort()
+        return REFUSED
+    return " ".join(run_query(query, things, low, high) for query in QUERIES.values())
+
+
+def run_query(query, things, low, high):
+    try:
+        return "".join(map(str, query(things.find, low, high))) or "-"
+    except (TypeError, ValueError):
+        return "!"
+
+
+@each_threshold
+@pytest.mark.parametrize("kind", VALUES)
+def test_each_cell_has_its_answers(request, rng, monkeypatch, connection, kind, threshold):
+    set_thresholds(monkeypatch, threshold)
+    _, undeclared, whole, by_item = VALUES[kind]
+    actual, expected = {}, {}
+    for index, state in sample(request, rng, product(INDEXES, STATES), 4):
+        actual[index, state] = run_cell(connection, kind, index, state)
+        expected[index, state] = {"none": undeclared, "each": by_item}.get(index, whole)
+        if state == "scanned" and expected[index, state] == REFUSED:  # the members predate the declaration
+            expected[index, state] = " ".join("!" * len(QUERIES))
+    assert actual == expected
+
+
+@each_threshold
+@pytest.mark.parametrize("cls", [str, list, tuple, set, dict.fromkeys, PersistentList, PersistentMapping.fromkeys])
+def test_a_text_index_and_a_scan_agree(monkeypatch, connection, cls, threshold):
+    set_thresholds(monkeypatch, threshold)
+    things = connection.root.things = Collection(Thing)
+    things.update([Thing(n=1, v=cls(["red tea"])), Thing(n=2, v=cls(["tea red"])), Thing(n=3, v=None)])
+    connection.transaction_manager.commit()
+    things.declare(text=["v"])
+    for _ in ("scanned", "rebuilt"):
+        found = [sorted(numbers(things.search(text))) for text in ("tea", '"red tea"', "red -coffee", "re*")]
+        assert found == [[1, 2], [1], [1, 2], [1, 2]]
+        connection.transaction_manager.commit()
+        things.rebuild()
+        connection.sync()
