@@ -423,15 +423,18 @@ class Reader:
         return page, None
 
     def _find_gap_end(self, tid: bytes) -> bytes:
-        """Return the end of the gap that contains the state at `tid`, or b"" if a pack covers it or none is known.
+        """Return the end of the gap that contains the state at `tid`, or b"" if a pack covers it or there is none.
 
-        The end is unknown while a restore or import is still extending the gap.
+        While a copy is still extending the gap, the result is beyond the last transaction. Older backup jobs and
+        replicators read such a gap, and must not take the latest state for complete.
         """
         state = self._state
         gap = state.gaps.find(tid)
-        if gap is None or gap.end <= max(tid, state.pack.tid):
+        if gap is None or gap.end <= state.pack.tid:
             return b""
-        return b"" if b"" < find_filled_tid(state) < gap.end else gap.end
+        if b"" < find_filled_tid(state) < gap.end:
+            return next_tid(gap.end)
+        return gap.end if tid < gap.end else b""
 
     def transaction_info(self, header: TransactionHeader) -> pb.CommittedTransaction:
         """Return the metadata of a transaction, without its records."""

@@ -269,8 +269,17 @@ class BackupSet:
 
     def _available_entries(self, cut: Cut, latest: Cut) -> list[CutEntry]:
         """Return the entries of `cut`, except for dropped databases whose backup the operator has deleted."""
-        current = latest.names
-        return [each for each in cut.databases if each.id in current or self.archive(each.id).manifest.number]
+        current = {each.id: each for each in latest.databases}
+        kept = (each for each in cut.databases if each.id in current or self.archive(each.id).manifest.number)
+        return [self._with_later_copy(each, current.get(each.id, each)) for each in kept]
+
+    def _with_later_copy(self, entry: CutEntry, latest: CutEntry) -> CutEntry:
+        """Extend an entry if a copy has continued its database. Copied transactions can be older than the cut."""
+        if latest.last > entry.last and entry.is_in_backup(latest.backup):
+            epochs = [each for each in self.archive(entry.id).manifest.recorded.epochs if each.tid <= entry.last]
+            if epochs and epochs[-1].is_restored:
+                return latest._replace(name=entry.name)
+        return entry
 
     @staticmethod
     def _warn_of_dropped(older: Cut, cut: Cut) -> None:

@@ -321,7 +321,8 @@ class BackupSetJob(ExitStack):
             except BackupError as error:
                 if not isinstance(database.error, FilesLost):
                     database.error = _SegmentUnreadable(f"cannot read the start of its backup: {error}")
-        return CutEntry(directory, status.name, tid, first, manifest.backup, tid < status.last_tid)
+        is_partial = tid < status.last_tid or bool(status.filled_to)
+        return CutEntry(directory, status.name, tid, first, manifest.backup, is_partial)
 
     def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
         """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""

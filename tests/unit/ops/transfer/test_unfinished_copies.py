@@ -17,6 +17,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.node.node import Node
 from raftstorage.node.versions import Versions
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
@@ -144,6 +145,26 @@ def test_end_copy_needs_force_for_a_state_that_may_be_incomplete(source, tmp_pat
             result = run("end-copy", location, "--json", *["--force"] * (count == IN_GAP))
             assert json.loads(result.stdout) == {"was_filling": was_filling, "last": source.tids[count - 1].hex()}
         assert not read_fill_state(target.cluster).is_filling
+
+
+@pytest.mark.parametrize("count", [0, IN_GAP, AFTER_GAP])
+def test_a_cut_from_before_the_end_of_a_copy_does_not_hide_copied_history(source, sites, tmp_path, count):
+    site, backup = sites[0], tmp_path / "backup"
+    if count:
+        interrupt(source, site.storage(), count)
+    run("backup", backup, "--from", site.addresses, "--all")
+    run("import", source.path, "--to", site.addresses)
+    run("backup", backup, "--from", site.addresses, "--all")
+    for tid in source.tids[1:]:
+        assert BackupSet(open_store(str(backup))).resolve(tid)[0].point == tid
+
+
+def test_older_jobs_learn_that_an_open_gap_has_not_ended(source, tmp_path):
+    with closing(ClientStorage(f"embedded:{tmp_path}")) as target:
+        interrupt(source, target, IN_GAP)
+        last = target.cluster.read_point()
+        (page,) = TransactionReader(target.cluster, last, on_pack="continue").pages(last, last)
+        assert page.transactions[0].gap_end > last
 
 
 def test_a_pack_does_not_end_a_copy_by_marking_the_root(source, tmp_path):
