@@ -9,9 +9,12 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.client.cluster.filling import FillState
-from raftstorage.node.engine import filling
+from raftstorage.node.engine import reader
+from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.gaps import Gaps
+from raftstorage.node.engine.pack import Packs
+from raftstorage.node.pack.packer import Packer
 from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups import restore, source_site
 from raftstorage.ops.sites import replicator, sources
@@ -47,20 +50,35 @@ def restore_reissues_oids() -> AbstractContextManager[object]:
     return mock.patch.object(restore, "skip_issued_oids")
 
 
+@contextmanager
+def _reads_into_an_open_gap(module: ModuleType) -> Iterator[None]:
+    with (
+        mock.patch.object(module, "read_fill_state", lambda cluster: FillState(read_position(cluster))),
+        mock.patch.object(reader, "find_filled_tid", return_value=b""),
+    ):
+        yield
+
+
 def backup_lists_a_half_copied_state() -> AbstractContextManager[object]:
-    return mock.patch.object(source_site, "read_fill_state", lambda cluster: FillState(read_position(cluster)))
+    return _reads_into_an_open_gap(source_site)
 
 
 def secondary_copies_a_half_copied_state() -> AbstractContextManager[object]:
-    return mock.patch.object(sources, "read_fill_state", lambda cluster: FillState(read_position(cluster)))
+    return _reads_into_an_open_gap(sources)
 
 
 def secondary_does_not_inherit_the_state() -> AbstractContextManager[object]:
     return mock.patch.object(replicator, "begin_filling")
 
 
-def pack_collects_during_a_copy() -> AbstractContextManager[object]:
-    return mock.patch.object(filling, "_store")
+@contextmanager
+def pack_collects_during_a_copy() -> Iterator[None]:
+    def pack(*arguments: Any, original: Any = Packer.pack) -> None:
+        with mock.patch.object(Engine, "filled_tid", b""):
+            original(*arguments)
+
+    with mock.patch.object(Packer, "pack", pack), mock.patch.object(Packs, "_is_filled_here", False):
+        yield
 
 
 #: Each mutant with a seed that catches it, and a part of the message.
@@ -71,9 +89,9 @@ _CAUGHT = {
     secondary_keeps_a_lost_pack: (10, "lacks an object"),
     restore_reissues_oids: (7, "issues an oid again"),
     backup_lists_a_half_copied_state: (0, "the backup of"),
-    secondary_copies_a_half_copied_state: (0, "the copy's secondary site of"),
-    secondary_does_not_inherit_the_state: (0, "was promoted during a copy"),
-    pack_collects_during_a_copy: (0, "lacks an object"),
+    secondary_copies_a_half_copied_state: (8, "the copy's secondary site of"),
+    secondary_does_not_inherit_the_state: (4, "was promoted during a copy"),
+    pack_collects_during_a_copy: (16, "lacks an object"),
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
 CAUGHT = {mutant.__name__: found for mutant, found in _CAUGHT.items()}
