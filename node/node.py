@@ -259,6 +259,7 @@ class Node:
         )
         self.metrics.watch_disk(disk)
         self.metrics.clock_correction.set_function(lambda: clock.report().correction)
+        self.metrics.clock_confirmed.set_function(lambda: clock.report().is_confirmed)
         self.metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
         if self._security.files is not None and self._security.files.certificate is not None:
             self.metrics.watch_certificate(self._security.files)
@@ -342,7 +343,9 @@ class Node:
             reserve_bytes=lambda: self.disk.gauge.reserve,
             restore_bytes=partial(estimate_restore_bytes, self.driver.databases),
         )
-        supervisor = Supervisor(upkeep, self.driver, self.identity.cluster_id, self._storage.services, runner)
+        supervisor = Supervisor(
+            upkeep, self.driver, self.identity.cluster_id, self._storage.services, runner, self._clock
+        )
         self.metrics.registry.register(UpkeepCollector(upkeep.settings, supervisor.read_state))
         return supervisor
 

@@ -43,7 +43,8 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #:   11: a secondary site can switch to another source site
 #:   12: named databases; offloaded blobs; blob chunks of up to 1 MiB; the last of merged packs decides on GC
 #:   13: epoch history; the keep-garbage mark; restores in place; quotas
-#:   14: a database records that it is being filled; subscribers' intervals; the initial restore
+#:   14: a database records that it is being filled; subscribers' intervals; the initial restore;
+#:       periods of wrong tids
 FEATURE_LEVEL = 14
 #: Lowest cluster feature level that this release supports. 0 is a cluster from before feature levels existed.
 OLDEST_LEVEL = 0

@@ -1,11 +1,19 @@
-"""Reports of a command to the node that runs it as an upkeep job. Without such a node, they do nothing."""
+"""What a command exchanges with the node that runs it as an upkeep job: reports, and the trusted time."""
 
 from __future__ import annotations
 
 import os
 import time
 
-from raftstorage.proto.upkeep import ERROR_REPORT, MAX_REPORT_CHARS, PASS_REPORT, PROGRESS_REPORT, REPORT_VARIABLE
+from raftstorage.proto.upkeep import (
+    ERROR_REPORT,
+    MAX_REPORT_CHARS,
+    MAX_TIME_RATE,
+    PASS_REPORT,
+    PROGRESS_REPORT,
+    REPORT_VARIABLE,
+    TRUSTED_TIME_VARIABLE,
+)
 from raftstorage.proto.util.text import sanitize_text
 
 #: Minimum time between two progress reports.
@@ -13,7 +21,7 @@ PROGRESS_INTERVAL_SECONDS = 1.0
 
 
 class _Reporter:
-    """Writes the reports that `proto.upkeep` defines. Any thread may use it."""
+    """Writes the reports that `proto.upkeep` defines. Without a node, it does nothing. Thread-safe."""
 
     def __init__(self) -> None:
         self._descriptor = os.environ.pop(REPORT_VARIABLE, "")  # child processes do not inherit the pipe
@@ -42,6 +50,13 @@ class _Reporter:
                 os._exit(1)
 
 
+def limit_time(now: float) -> float:
+    """Return the time from which a deletion may count back: `now`, unless the supervising node trusts less."""
+    trusted = os.environ.get(TRUSTED_TIME_VARIABLE)
+    return now if trusted is None else min(now, float(trusted) + MAX_TIME_RATE * (time.monotonic() - _started_at))
+
+
+_started_at = time.monotonic()
 _reporter = _Reporter()
 report_progress = _reporter.report_progress
 report_pass = _reporter.report_pass

@@ -70,6 +70,8 @@ QUOTAS_LEVEL = SUBSCRIPTION_OWNERS_LEVEL = 13
 UPKEEP_LEVEL = 13
 #: From this feature level on, a database records that an import, a restore or a copy is filling it.
 FILLING_LEVEL = 14
+#: From this level, a database records the periods in which its tids did not show the time.
+PERIODS_LEVEL = 14
 #: From this feature level on, a subscriber records how often it runs.
 SUBSCRIBER_INTERVAL_LEVEL = 14
 #: From this feature level on, a new cluster records the progress of its initial restore.

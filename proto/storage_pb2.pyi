@@ -99,7 +99,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "discard_uploads", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list", "ping")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "discard_uploads", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "add_periods", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list", "ping")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,7 @@ class Request(_message.Message):
     LEAVE_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     SET_FILLING_FIELD_NUMBER: _ClassVar[int]
+    ADD_PERIODS_FIELD_NUMBER: _ClassVar[int]
     HOLD_WRITERS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     RESERVE_FIELD_NUMBER: _ClassVar[int]
@@ -164,6 +165,7 @@ class Request(_message.Message):
     leave: Leave
     keep_garbage: KeepGarbage
     set_filling: SetFilling
+    add_periods: WrongPeriods
     hold_writers: HoldWriters
     tier: Tier
     reserve: Reserve
@@ -172,7 +174,7 @@ class Request(_message.Message):
     report_loads: ReportLoads
     get_warm_list: GetWarmList
     ping: Ping
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., discard_uploads: _Optional[_Union[DiscardUploads, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., discard_uploads: _Optional[_Union[DiscardUploads, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., add_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
     __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier", "warm_list", "ping")
@@ -784,16 +786,32 @@ class Size(_message.Message):
     def __init__(self) -> None: ...
 
 class SizeReply(_message.Message):
-    __slots__ = ("bytes", "objects", "packed", "keeps_garbage")
+    __slots__ = ("bytes", "objects", "packed", "keeps_garbage", "wrong_periods")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     KEEPS_GARBAGE_FIELD_NUMBER: _ClassVar[int]
+    WRONG_PERIODS_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     objects: int
     packed: bytes
     keeps_garbage: bool
-    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ...) -> None: ...
+    wrong_periods: WrongPeriods
+    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ..., wrong_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ...) -> None: ...
+
+class WrongPeriods(_message.Message):
+    __slots__ = ("periods",)
+    PERIODS_FIELD_NUMBER: _ClassVar[int]
+    periods: _containers.RepeatedCompositeFieldContainer[WrongPeriod]
+    def __init__(self, periods: _Optional[_Iterable[_Union[WrongPeriod, _Mapping]]] = ...) -> None: ...
+
+class WrongPeriod(_message.Message):
+    __slots__ = ("start", "end")
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    start: bytes
+    end: bytes
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
 
 class Pack(_message.Message):
     __slots__ = ("pack_id", "tid", "collect", "clock", "unless_marked", "is_gap")
@@ -1504,7 +1522,7 @@ class OidRange(_message.Message):
     def __init__(self, first: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "leader_id", "keep_garbage", "set_filling", "tier", "joint", "catalog", "database")
+    __slots__ = ("commit", "allocate", "fragment", "pack", "collect", "blob", "expire_uploads", "marks", "blob_file", "subscribe", "stand", "leader_id", "keep_garbage", "set_filling", "periods", "tier", "joint", "catalog", "database")
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     ALLOCATE_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
@@ -1519,6 +1537,7 @@ class Command(_message.Message):
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     SET_FILLING_FIELD_NUMBER: _ClassVar[int]
+    PERIODS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     JOINT_FIELD_NUMBER: _ClassVar[int]
     CATALOG_FIELD_NUMBER: _ClassVar[int]
@@ -1537,11 +1556,12 @@ class Command(_message.Message):
     leader_id: bytes
     keep_garbage: KeepGarbage
     set_filling: SetFilling
+    periods: PeriodsCommand
     tier: TierCommand
     joint: JointCommand
     catalog: CatalogCommand
     database: int
-    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
+    def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., periods: _Optional[_Union[PeriodsCommand, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep", "initial_restore")
@@ -1716,6 +1736,21 @@ class CommitCommand(_message.Message):
     transaction: bytes
     fragments: int
     def __init__(self, transaction_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., fragments: _Optional[int] = ...) -> None: ...
+
+class PeriodsCommand(_message.Message):
+    __slots__ = ("ended", "current")
+    class Current(_message.Message):
+        __slots__ = ("period", "tid")
+        PERIOD_FIELD_NUMBER: _ClassVar[int]
+        TID_FIELD_NUMBER: _ClassVar[int]
+        period: WrongPeriod
+        tid: bytes
+        def __init__(self, period: _Optional[_Union[WrongPeriod, _Mapping]] = ..., tid: _Optional[bytes] = ...) -> None: ...
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_FIELD_NUMBER: _ClassVar[int]
+    ended: WrongPeriods
+    current: PeriodsCommand.Current
+    def __init__(self, ended: _Optional[_Union[WrongPeriods, _Mapping]] = ..., current: _Optional[_Union[PeriodsCommand.Current, _Mapping]] = ...) -> None: ...
 
 class JointCommand(_message.Message):
     __slots__ = ("participants",)

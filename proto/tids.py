@@ -15,7 +15,6 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from functools import lru_cache
-from typing import Any
 
 from persistent.TimeStamp import TimeStamp
 
@@ -134,33 +133,6 @@ def days_before(until: float, days: float) -> float:
     return until - days * 86_400
 
 
-def resolve_now(tid: bytes, last: bytes, now: float) -> bytes:
-    """Return `last` if `tid` means "now" and the last transaction is dated in the future. Otherwise return `tid`.
-
-    `last` is the tid of the last transaction, and `now` is the current time in Unix seconds.
-    """
-    latest = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    return last if last > latest >= tid >= timestamp_tid(now - NOW_TOLERANCE_SECONDS) else tid
-
-
-def check_time_resolvable(storage: Any, tid: bytes, now: float) -> None:
-    """Check that tids can tell which transactions were committed by the time `tid`.
-
-    Raises ValueError if they cannot, because a leader's clock was ahead at that time.
-    """
-    latest = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    if not tid <= latest < storage.lastTransaction():
-        return
-    following = next(iter(storage.iterator(tid))).tid
-    if following > latest:
-        dated = datetime.fromtimestamp(tid_to_seconds(following), UTC)
-        raise ValueError(
-            "cannot tell which transactions were committed by that time: a leader's clock was ahead, "
-            f"and the following transactions are dated {dated:%Y-%m-%d %H:%M:%S} UTC or later. Give a "
-            "tid instead of a time; `raftstorage log` lists the tids"
-        )
-
-
 def _format_iso(when: datetime) -> str:
     return when.isoformat().replace("+00:00", "Z")
 
@@ -229,12 +201,6 @@ def is_relative_time(text: str) -> bool:
 def is_tid(text: str) -> bool:
     """Return whether `parse_point_in_time` reads `text` as a tid rather than as a time."""
     return _TID.fullmatch(text.strip()) is not None
-
-
-def check_point_in_time(storage: Any, text: str) -> None:
-    """Raise ValueError if `text` is a time, not a tid, at which a leader's clock was ahead."""
-    if not is_tid(text):
-        check_time_resolvable(storage, parse_point_in_time(text), time.time())
 
 
 def seconds_to_tid(seconds: float | Fraction) -> bytes:

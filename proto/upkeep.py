@@ -15,6 +15,10 @@ IDLE_STATE = "idle on a read-only site"
 PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
 #: Holds the number of the file descriptor that receives the reports.
 REPORT_VARIABLE = "RAFTSTORAGE_JOB_REPORT_FD"
+#: Holds the latest time, in Unix seconds, that the node trusted when it started the job.
+TRUSTED_TIME_VARIABLE = "RAFTSTORAGE_JOB_TRUSTED_TIME"
+#: Unless a majority confirms the time, the trusted time advances by at most this many seconds per second.
+MAX_TIME_RATE = 2.0
 #: The job is not hung.
 PROGRESS_REPORT = "progress"
 #: A continuous job has been through all databases. The text is the first problem, if there was one.

@@ -19,11 +19,12 @@ from raftstorage.client.routing.retry import Call
 from raftstorage.proto import BACKUP_STATUS_LEVEL, GAPS_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
-from raftstorage.proto.tids import Z64, resolve_now, tid_to_seconds, timestamp_tid
+from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
 
 from . import gc_marker
 from .cluster import Cluster
 from .filling import read_fill_state
+from .times import resolve_pack_time
 
 #: The interval between polls of a running pack is POLL_FRACTION of the time elapsed so far, within these bounds.
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.01, 1.0
@@ -65,6 +66,7 @@ def pack(
     progress: Callable[[pb.PackState], object] | None = None,
     *,
     wait: bool = True,
+    now: float | None = None,
 ) -> pb.PackState:
     """Remove, on all nodes, the revisions that were no longer current at `tid`, and return the pack's state.
 
@@ -78,12 +80,12 @@ def pack(
             to this one; the returned state says which was chosen.
         progress: Called with each state that the leader reports, including the last.
         wait: If true, return when the pack is done. Otherwise return when the leader has accepted it.
+        now: The current time from which `tid` was derived, if that is not the local clock.
     """
-    now = time.time()
+    now = time.time() if now is None else now
     last = cluster.read_point()
-    if last == Z64:
-        return pb.PackState(phase=DONE)  # the database is empty
-    tid = min(last, resolve_now(tid, last, now))
+    if last == Z64 or (tid := resolve_pack_time(cluster, tid, last, now)) == Z64:
+        return pb.PackState(phase=DONE)  # the database is empty, or no transaction is known to be old enough
     is_marked = gc_marker.is_or_was_marked(cluster)
     if is_marked and read_fill_state(cluster).is_filling:
         gc_marker.store_mark(cluster)  # a transaction would end the copy

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from raftstorage.proto.tids import NOW_TOLERANCE_SECONDS, resolve_now, tid_to_seconds, timestamp_tid, to_utc
+from raftstorage.proto.tids import MAX_TID, NOW_TOLERANCE_SECONDS, tid_to_seconds, to_utc
 
 #: Tolerance for the rounding error between a transaction's datetime and the time in its tid.
 TIME_ROUNDING_SECONDS = 1.0
@@ -41,23 +41,22 @@ def parse_log_entry(entry: Mapping[str, Any]) -> Committed:
     )
 
 
-def tid_at(when: datetime, get_latest_tid: Callable[[], bytes], tolerance_seconds: float = 0.0) -> bytes:
-    """Return a tid that separates the transactions committed before `when` from those committed after it.
+def require_past(when: datetime, get_latest_tid: Callable[[], bytes], tolerance_seconds: float = 0.0) -> bytes:
+    """Return an upper bound for the tid of the time `when`: the latest tid, or MAX_TID if `when` is not recent.
 
     Raises ValueError if `when` is more than `tolerance_seconds` later than both the current time and the latest
     transaction.
     """
     now, then = time.time(), to_utc(when).timestamp()
-    tid = timestamp_tid(then)
     if then < now - NOW_TOLERANCE_SECONDS:
-        return tid
+        return MAX_TID
     last = get_latest_tid()
     if then > max(now, tid_to_seconds(last) + TIME_ROUNDING_SECONDS) + tolerance_seconds:
         raise ValueError(
             f"{when} is in the "
             f"future{'' if when.tzinfo else ' (a time without a time zone is interpreted as UTC)'}"
         )
-    return min(resolve_now(tid, last, now), last)
+    return last
 
 
 def undo_id(tid: bytes) -> bytes:

@@ -10,6 +10,7 @@ from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import tid_to_seconds
 
 from .backups import is_usable_backup
+from .clocks import cluster_time
 from .status import NodeStatus, leader_of
 
 
@@ -46,7 +47,7 @@ def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]
     for reply in replies:
         for each in reply.databases:
             clients[each.id] = max(clients.get(each.id, 0), each.clients)
-    return [_summarize(each, clients[each.id], source.clock) for each in source.databases]
+    return [_summarize(each, clients[each.id], cluster_time(source)) for each in source.databases]
 
 
 def _summarize(database: pb.DatabaseStatus, clients: int, now: float) -> DatabaseSummary:

@@ -18,6 +18,7 @@ from raftstorage.proto.upkeep import VERIFY
 from raftstorage.proto.util.text import format_count
 
 from .backups import is_subscriber_overdue
+from .clocks import cluster_time, describe_leader_clock
 from .problems import split_problem
 from .status import (
     MAX_STALL_SECONDS,
@@ -477,12 +478,15 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     clocks = sorted(
         (each.reply.clock, each.name) for each in statuses if each.reply is not None and each.reply.clock
     )
+    leader = leader_of(statuses)
+    effect = describe_leader_clock(leader.reply) if leader is not None and leader.reply is not None else ""
+    advice = ". ".join(filter(None, ("synchronize the clocks, for example with NTP", effect)))
     if clocks and (ahead := clocks[-1][0] - clocks[0][0]) > MAX_CLOCK_SKEW_SECONDS:
         yield Finding(
-            f"the clock of {clocks[-1][1]} is {ahead:,.0f} s ahead of the clock of {clocks[0][1]}",
-            "synchronize the clocks, for example with NTP. The leader timestamps transactions, and "
-            "timestamps never go backwards",
+            f"the clock of {clocks[-1][1]} is {ahead:,.0f} s ahead of the clock of {clocks[0][1]}", advice
         )
+    elif effect:  # the node with the other clock has not responded to this command
+        yield Finding("the voters' clocks differ by more than a minute", advice)
     yield from _check_certificates(statuses)
     yield from _check_future_timestamp(statuses)
     versions = sorted({status.reply.version for status in statuses if status.reply is not None})
@@ -501,7 +505,7 @@ def _check_future_timestamp(statuses: Sequence[NodeStatus]) -> Iterator[Finding]
         return
     newest = max(replies, key=lambda reply: reply.last_tid)
     last = tid_to_seconds(newest.last_tid) if newest.last_tid else 0.0
-    if last > max(reply.clock for reply in replies) + MAX_CLOCK_SKEW_SECONDS:
+    if last > max(map(cluster_time, replies)) + MAX_CLOCK_SKEW_SECONDS:
         date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(last))
         yield Finding(
             f"the last transaction has a future timestamp, {date} UTC, because a leader's clock was ahead",
@@ -554,8 +558,8 @@ def _check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         # Without the name, the command in the advice would act on the default database.
         option = "" if is_default_name(name) else f" --database {location}"
         for finding in (
-            *_check_subscribers(database.copies, reply.clock, option),
-            *_check_site(database, reply.clock, location, option),
+            *_check_subscribers(database.copies, cluster_time(reply), option),
+            *_check_site(database, cluster_time(reply), location, option),
             *_check_filling(database, option),
         ):
             yield replace(finding, text=f"database {name}: {finding.text}") if option else finding
@@ -583,7 +587,7 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             "the blob store is halted, because another copy of this cluster has used it",
             "stop that copy for good, and then run raftstorage blobs adopt",
         )
-    elif tier.complete and (age := reply.clock - tier.complete) > MAX_OFFLOADER_AGE_SECONDS:
+    elif tier.complete and (age := cluster_time(reply) - tier.complete) > MAX_OFFLOADER_AGE_SECONDS:
         yield Finding(
             f"the offloader has not finished a pass for {age / 86_400:.1f} days"
             + (f" ({tier.problem})" if tier.problem else ""),
@@ -600,7 +604,7 @@ def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         advice = (
             f"remove the cause; the job is retried automatically. The leader logs its output as job={job.name}"
         )
-        if is_overdue(job, source.clock):
+        if is_overdue(job, cluster_time(source)):
             yield Finding(
                 f"the {job.name} job is overdue ({job.last_error if job.failures else job.state})", advice
             )

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from raftstorage.proto import admin_pb2 as pb
 
+from .clocks import cluster_time
 from .databases import DatabaseSummary, has_names, summarize_databases
 from .findings import Finding, Health, assess_health, diagnose
 from .status import SHORT_ID_LENGTH, NodeStatus, find_common_timeline, leader_of
@@ -163,7 +164,7 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
 def format_jobs(statuses: Sequence[NodeStatus]) -> list[list[str]]:
     """Return the cells of each upkeep job, in the order of JOB_COLUMNS."""
     source = find_upkeep_source(statuses)
-    now = source.clock
+    now = cluster_time(source)
     return [
         [
             job.name,

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.upkeep import BACKUP, IDLE_STATE, PACK
 
+from .clocks import cluster_time
 from .databases import summarize_databases
 from .status import NodeStatus, leader_of
 
@@ -62,6 +63,12 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     if BACKUP not in jobs and (has_no_backup or names):
         subject = "this cluster" if has_no_backup else _format_names(names)
         notices.append(f"there is no backup of {subject}. Set the node option backup, or run raftstorage backup")
+    trusted = source.upkeep.state.trusted_time
+    if trusted and (days := (cluster_time(source) - trusted) // 86_400) > 0:
+        notices.append(
+            f"scheduled packs, prunes and sweeps count back from {days:,.0f} d before the clock, because no "
+            "majority has confirmed the time. If the clock is right, they catch up by one day per day"
+        )
     if PACK not in jobs and source.upkeep.unpacked:
         notices.append(
             f"no pack has removed the old history of {_format_names(source.upkeep.unpacked)}. To free disk space, "

@@ -23,6 +23,7 @@ from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.linked_files import LinkedFiles
 from raftstorage.node.engine.older_entries import parse_older_command
 from raftstorage.node.engine.pack import Packs
+from raftstorage.node.engine.periods import apply_periods
 from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.scan import Scanner
 from raftstorage.node.engine.schema import MEMBERSHIP_KEY, seal, unseal
@@ -254,6 +255,8 @@ class Engine:
                 return self.packs.apply_keep_garbage(index, changes)
             case "set_filling":
                 return apply_set_filling(self.state, index, command.set_filling, changes)
+            case "periods":
+                return apply_periods(self.state, index, command.periods, changes)
             case "marks":
                 return self.gc_marks.apply_marks(index, command.marks, changes)
             case "blob":

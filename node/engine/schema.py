@@ -22,6 +22,7 @@ Every value ends with a CRC32C of its preceding bytes. To *seal* a value is to a
                   "standing"           -> the site role; see `sites.py`
                   "epochs", "leader"   -> the epoch history, and the id of the latest leader; see `epochs.py`
                   "filling"            -> empty; present while the database is being filled; see `filling.py`
+                  "periods"            -> the periods in which tids did not show the time; see `periods.py`
                   "dropped" + index    -> tid and page count of the orphaned fragments that began at index
     packing       "pack"               -> replicated state of the latest pack; see `pack.py`
                   "keep-garbage"       -> empty; present if the database has the keep-garbage mark
@@ -90,6 +91,7 @@ LEADER_ID_KEY = b"leader"
 ORPHANED_KEY = b"dropped"
 RESTORE_TID_KEY = b"restored"
 FILLING_KEY = b"filling"
+PERIODS_KEY = b"periods"
 
 _checksum: Callable[[bytes], int] = google_crc32c.value
 _FORMAT = struct.Struct(">I")

@@ -12,6 +12,7 @@ from raftstorage.node.engine.schema import (
     LEADER_ID_KEY,
     MEMBERSHIP_KEY,
     METERED_KEY,
+    PERIODS_KEY,
     RESTORE_TID_KEY,
     STATE_KEY,
     StoredState,
@@ -139,6 +140,8 @@ class EngineState:
     gaps: Gaps
     #: Whether a copy has begun and not ended. Maintained by `filling.py`, whose `find_filled_tid` interprets it.
     is_filling: bool
+    #: The periods in which tids did not show the time. Maintained by `periods.py`, and never modified.
+    periods: pb.PeriodsCommand
     #: The role of this site. Maintained by `Sites`. Other threads read the message, so it is never modified.
     site_role: pb.Standing
     #: Orphaned fragments, by the log index of the first fragment. Maintained by `Fragments`.
@@ -174,6 +177,8 @@ class EngineState:
         self.restore_tid = b"" if restored is None else unseal("meta", RESTORE_TID_KEY, restored)
         self.gaps = Gaps.from_sealed(self.store.get("meta", GAPS_KEY))
         self.is_filling = self.store.get("meta", FILLING_KEY) is not None
+        periods = self.store.get("meta", PERIODS_KEY)
+        self.periods = pb.PeriodsCommand.FromString(unseal("meta", PERIODS_KEY, periods) if periods else b"")
         self.serial_cache = self.shared.serial_caches[self.number] = {}
         self.staged_ids = {}
         self.mark_written()

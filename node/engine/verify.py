@@ -28,6 +28,7 @@ from raftstorage.node.engine.schema import (
     FILLING_KEY,
     LEADER_ID_KEY,
     MEMBERSHIP_KEY,
+    PERIODS_KEY,
     RESTORE_TID_KEY,
     SITE_ROLE_KEY,
     STAGING_KEY,
@@ -100,7 +101,7 @@ class StateDigest:
             yield "meta", key, value
         for family, key in (("meta", MEMBERSHIP_KEY), ("packing", PACK_KEY)):
             yield family, key, self._state.store.get(family, key) or b""
-        for key in (SITE_ROLE_KEY, EPOCHS_KEY, LEADER_ID_KEY, FILLING_KEY):
+        for key in (SITE_ROLE_KEY, EPOCHS_KEY, LEADER_ID_KEY, FILLING_KEY, PERIODS_KEY):
             if (sealed := self._state.store.get("meta", key)) is not None:
                 yield "meta", key, sealed
         if (sealed := self._state.store.get("packing", KEEP_GARBAGE_KEY)) is not None:

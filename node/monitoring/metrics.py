@@ -173,6 +173,9 @@ class NodeMetrics:
             "Seconds added to this node's clock because a majority of the voters overrules it",
             registry=registry,
         )
+        self.clock_confirmed = Gauge(
+            name + "clock_confirmed", "1 if a majority of several voters agrees on the time", registry=registry
+        )
         self.clock_disputed = Gauge(
             name + "clock_disputed", "1 if the voters' clocks disagree and no majority decides", registry=registry
         )

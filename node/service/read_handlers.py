@@ -11,6 +11,7 @@ from collections.abc import Generator
 from itertools import filterfalse, islice
 
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.periods import list_periods
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, ScanPosition, append_page
 from raftstorage.node.transactions.errors import failure_event
@@ -124,7 +125,11 @@ def database_size(engine: Engine, request: pb.Size) -> pb.Event:
     size, objects = engine.approximate_size()
     return pb.Event(
         size=pb.SizeReply(
-            bytes=size, objects=objects, packed=engine.packed_tid, keeps_garbage=engine.packs.keeps_garbage
+            bytes=size,
+            objects=objects,
+            packed=engine.packed_tid,
+            keeps_garbage=engine.packs.keeps_garbage,
+            wrong_periods=list_periods(engine.state) if engine.state.periods.ByteSize() else None,
         )
     )
 

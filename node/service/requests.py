@@ -124,6 +124,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "set_filling": RequestType(
         lambda node: node.subscriptions.set_filling, validation.check_set_filling, not_leader
     ),
+    "add_periods": RequestType(lambda node: node.subscriptions.add_periods, validation.check_periods, not_leader),
     "subscribe": RequestType(lambda node: node.subscriptions.subscribe, validation.check_subscribe, not_leader),
     "list_subscriptions": RequestType(lambda node: node.subscriptions.list, no_leader=not_leader),
     "stand": RequestType(lambda node: node.subscriptions.set_site_role, validation.check_stand, not_leader),

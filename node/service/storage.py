@@ -52,6 +52,7 @@ from raftstorage.node.service.handshake import (
 )
 from raftstorage.node.service.initial_restore import check_initial_restore
 from raftstorage.node.service.invalidations import InvalidationLog, queue_missed_invalidations
+from raftstorage.node.service.periods import PeriodRecorder
 from raftstorage.node.service.reads import ReadBarriers, ReadScheduler
 from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, build_handlers
 from raftstorage.node.service.responses import Responder, read_only
@@ -233,6 +234,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             driver, level, clock, self._engine_errors_are_fatal, self._activity_count, work_clock,
             pack_wait_seconds, scarce, self._is_gil_contended, slices=self.shared.pack_slices,
         )  # fmt: skip
+        self._periods = PeriodRecorder(driver, level, clock)
         subscriptions = SubscriptionHandlers(driver, self._admission, level, clock)
         tier = TierHandlers(driver, self._reads, self.shared.tier_reader, level, clock, scarce, full_peers)
         self.warm_list = WarmList()
@@ -454,6 +456,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """Handle timeouts and periodic work, and return whether the service needs the next tick too."""
         with self._engine_errors_are_fatal():
             self._coordinator.tick(current_time)
+            self._periods.tick(current_time)
         self._writes.tick(current_time)
         self._reads.tick(current_time)
         self._deferred.tick(current_time)

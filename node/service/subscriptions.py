@@ -28,6 +28,7 @@ from raftstorage.proto import (
     FILLING_LEVEL,
     KEEP_GARBAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
+    PERIODS_LEVEL,
     SITE_TENANT_LEVEL,
     SITES_LEVEL,
     SUBSCRIPTION_OWNERS_LEVEL,
@@ -36,6 +37,7 @@ from raftstorage.proto import (
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.auth import has_role
+from raftstorage.proto.periods import decode_periods, merge_periods
 from raftstorage.proto.tids import MAX_CLIENT_TID, tid_to_seconds
 from raftstorage.proto.util.text import sanitize_text
 
@@ -106,7 +108,7 @@ def _may_change(session: ClientSession, subscription: pb.Subscription, *, remove
 
 
 class SubscriptionHandlers:
-    """Handles Subscribe, ListSubscriptions, Stand, KeepGarbage and SetFilling. Use it from the event loop.
+    """Handles Subscribe, ListSubscriptions, Stand, KeepGarbage, SetFilling and WrongPeriods, on the event loop.
 
     `clock` returns seconds since the epoch.
     """
@@ -191,6 +193,16 @@ class SubscriptionHandlers:
             responder(self._pack_event())
         elif not self._admission.reject_write(responder, WriteKind.VOTED):
             self._propose(pb.Command(set_filling=request), responder, self._pack_event)
+
+    def add_periods(self, request: pb.WrongPeriods, responder: Responder) -> None:
+        """Add the periods of a copy's source. Call this only on a ready leader."""
+        known = decode_periods(self._driver.engine.state.periods.ended)
+        if self._level() < PERIODS_LEVEL:
+            responder.reject(unsupported("recording periods of wrong tids"))
+        elif merge_periods((*known, *decode_periods(request))) == known:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(periods=pb.PeriodsCommand(ended=request)), responder, self._pack_event)
 
     def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
         """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""

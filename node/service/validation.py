@@ -26,6 +26,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
+from raftstorage.proto.periods import MAX_PERIODS
 from raftstorage.proto.tids import MAX_CLIENT_TID
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
@@ -244,6 +245,14 @@ def check_stand(request: pb.Stand) -> pb.Failure | None:
         return invalid("a replication id or takeover id must have 16 bytes")
     tids = request.reached.whole_from, request.stop.common, request.follow.expected_last_tid, pack.after
     return _check_tids(*tids)
+
+
+def check_periods(request: pb.WrongPeriods) -> pb.Failure | None:
+    if len(request.periods) > MAX_PERIODS + 1:
+        return invalid(f"a database has at most {MAX_PERIODS + 1} periods of wrong tids")
+    if not all(len(each.start) == len(each.end) == 8 and each.start <= each.end for each in request.periods):
+        return invalid("a period must have two tids of 8 bytes, in ascending order")
+    return None
 
 
 def check_set_filling(request: pb.SetFilling) -> pb.Failure | None:

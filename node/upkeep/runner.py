@@ -16,7 +16,7 @@ from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.process import JobProcess
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
-from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD
+from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, TRUSTED_TIME_VARIABLE
 
 log = logging.getLogger(__name__)
 
@@ -62,8 +62,11 @@ class JobRunner:
         self._restore_bytes = restore_bytes
         self._hangs: Counter[str] = Counter()
 
-    def start(self, name: str, on_report: Callable[[str, str], None]) -> str:
+    def start(self, name: str, on_report: Callable[[str, str], None], trusted_time: float | None = None) -> str:
         """Start a job that is not running. Returns why it was not started, or "" on success."""
+        environment = self._build_environment(name)
+        if trusted_time is not None:
+            environment[TRUSTED_TIME_VARIABLE] = repr(trusted_time)
         command = [*COMMAND, *self._options.build_command(name, self._address)]
         level = logging.DEBUG if name in (BACKUP, OFFLOAD) else logging.INFO  # these print every pass
         try:
@@ -71,7 +74,7 @@ class JobRunner:
                 if (missing := self._restore_bytes() - self._measure_spare_bytes()) > 0:
                     return f"skipped to protect the disk reserve: the node needs {format_size(missing)} more space"
                 self._scratch.mkdir(mode=0o700, exist_ok=True)
-            self.processes[name] = JobProcess(name, command, self._build_environment(name), on_report, level)
+            self.processes[name] = JobProcess(name, command, environment, on_report, level)
         except OSError as error:
             return f"it could not be started: {error}"
         log.info("started a job", extra={"job": name, "pid": self.processes[name].pid})

@@ -14,14 +14,14 @@ from typing import NamedTuple
 from raftstorage.node.upkeep.options import DAY_SECONDS, Settings
 from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepSettings, UpkeepState
 from raftstorage.proto.node_flags import NodeFlags
-from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, IDLE_STATE, OFFLOAD, PACK, PRUNE, VERIFY
+from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, IDLE_STATE, MAX_TIME_RATE, OFFLOAD, PACK, PRUNE, VERIFY
 
 HOUR_SECONDS = 3600
 #: The delay before a continuous job is restarted doubles up to this limit.
 MAX_RESTART_SECONDS = 15
 #: The delays before the retries of a heavy job. After these, it is tried once a day.
 RETRY_SECONDS = (60, 600, 3600)
-#: Nothing is deleted while a member's clock differs from the leader's by more than this.
+#: A recorded time that is further in the future came from a wrong clock.
 MAX_CLOCK_SKEW_SECONDS = 600
 
 RUNNING = "running"
@@ -75,12 +75,13 @@ class Observation:
     """What the leader knows about the cluster at one moment.
 
     Attributes:
-        now: The leader's clock, in Unix seconds.
+        now: The cluster's time according to the leader, in Unix seconds.
         members: The settings of every member, or None for a member that has not responded to this leader.
         running: The jobs that run on this node.
         separate: The jobs that an operator runs separately, each with the time of its last success or 0.
         is_read_only: The cluster is a secondary or fenced site.
-        clock_skew: The largest difference between a member's clock and `now`, in seconds.
+        is_time_confirmed: A majority of the voters has recently confirmed `now`.
+        monotonic: The leader's monotonic clock, in seconds.
     """
 
     now: float
@@ -88,7 +89,8 @@ class Observation:
     running: Collection[str] = ()
     separate: Mapping[str, float] = field(default_factory=dict)
     is_read_only: bool = False
-    clock_skew: float = 0.0
+    is_time_confirmed: bool = False
+    monotonic: float = 0.0
 
 
 def restart_delay(exits: int) -> float:
@@ -102,12 +104,20 @@ def _is_succeeding(job: UpkeepJob, now: float) -> bool:
 
 
 class Schedule:
-    """The schedule during one leader's term. It has that leader's `settings`, and continues from `state`."""
+    """The schedule during one leader's term. It has that leader's `settings`, and continues from `state`.
+
+    Attributes:
+        trusted_time: The latest time from which jobs may count back when they delete.
+    """
 
     def __init__(self, settings: Settings, state: UpkeepState) -> None:
         self._settings = settings
         self._members: dict[int, Settings] = {node: dict(each.options) for node, each in state.members.items()}
         self._jobs = {job.name: job for job in state.jobs}
+        # Older releases record no trusted time, but the jobs' times show when they last ran.
+        times = (max(job.since, job.last_success) for job in state.jobs)
+        self.trusted_time = state.trusted_time or max(times, default=0.0)
+        self._trusted_at: float | None = None  # the monotonic time of the last update
         # Failed exits since each job's last pass. A new leader retries immediately: it may not have the fault.
         self._exits: Counter[str] = Counter()
         hours, minutes = settings.get("upkeep-time", NodeFlags.upkeep_time).split(":")
@@ -117,10 +127,12 @@ class Schedule:
     def state(self) -> UpkeepState:
         """A copy of the state for the next leader. It is empty once no member has a job."""
         members = {node: UpkeepSettings(options=each) for node, each in self._members.items()}
-        return UpkeepState(members=members, jobs=self._jobs.values()) if self._jobs else UpkeepState()
+        state = UpkeepState(members=members, jobs=self._jobs.values(), trusted_time=self.trusted_time)
+        return state if self._jobs else UpkeepState()
 
     def plan(self, seen: Observation) -> set[str]:
         """Update the state, and return the jobs that should be running. The caller stops all others."""
+        self._update_trusted_time(seen)
         self._update_jobs(seen)
         wanted: set[str] = set()
         for name, job in self._jobs.items():
@@ -160,6 +172,15 @@ class Schedule:
             self.record_failure(name, now, error or "it exited unexpectedly")
         else:
             self.record_pass(name, now, "")
+
+    def _update_trusted_time(self, seen: Observation) -> None:
+        """Follow a confirmed time at once, and any other time at a bounded rate, and only forwards."""
+        elapsed = 0.0 if self._trusted_at is None else seen.monotonic - self._trusted_at
+        self._trusted_at = seen.monotonic
+        if seen.is_time_confirmed or not self.trusted_time:
+            self.trusted_time = seen.now
+        elif seen.now > self.trusted_time:
+            self.trusted_time = min(seen.now, self.trusted_time + MAX_TIME_RATE * elapsed)
 
     def _update_jobs(self, seen: Observation) -> None:
         """Keep a record of each job that any member has, so that it becomes overdue under any leader."""
@@ -228,4 +249,4 @@ class Schedule:
             for option in kind.deletes_by:
                 if self._members[node].get(option) != self._settings.get(option):
                     return f"paused: {option} differs on node {node}"
-        return "paused: the nodes' clocks differ" if seen.clock_skew > MAX_CLOCK_SKEW_SECONDS else ""
+        return ""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.service.storage import StorageService
@@ -34,6 +35,8 @@ log = logging.getLogger(__name__)
 TICK_SECONDS = 0.5
 #: The passes of continuous jobs are written to the log only this often. Other changes are written immediately.
 SAVE_INTERVAL_SECONDS = 60.0
+#: The trusted time alone is written to the log only when it has advanced by about this much.
+TRUSTED_TIME_SAVE_SECONDS = 3600
 #: The pause after an unexpected error in the supervisor itself.
 ERROR_PAUSE_SECONDS = 15.0
 
@@ -60,7 +63,9 @@ class Supervisor:
         cluster_id: str,
         services: Mapping[int, StorageService],
         runner: JobRunner,
+        clock: ClusterClock,
     ) -> None:
+        self._clock = clock
         self.runner = runner
         self._options = options
         self._driver = driver
@@ -79,7 +84,7 @@ class Supervisor:
         return UpkeepStatus(
             settings=UpkeepSettings(options=self._options.settings),
             state=self.read_state() if self._term is None else self._term.schedule.state,
-            unpacked=list_unpacked(self._driver.databases, time.time()),
+            unpacked=list_unpacked(self._driver.databases, self._clock.now()),
         )
 
     def is_job_heavy(self) -> bool:
@@ -152,7 +157,7 @@ class Supervisor:
         return {each.node_id: each.address for each in driver.membership.members if each.node_id != driver.node_id}
 
     def _apply_schedule(self, term: _Term) -> None:
-        now, settings, databases = time.time(), self._options.settings, self._driver.databases
+        now, settings, databases = self._clock.now(), self._options.settings, self._driver.databases
         members = {node: term.members.settings.get(node) for node in self._list_other_members()}
         processes = self.runner.processes
         pids = [each.pid for each in processes.values()]
@@ -162,12 +167,13 @@ class Supervisor:
             running=[name for name, each in processes.items() if name in JOBS and not each.is_cancelled],
             separate=find_separate_jobs(databases, self._services, pids, settings.get("backup", ""), now),
             is_read_only=is_read_only_site(databases, follows=bool(self._options.follow)),
-            clock_skew=term.members.measure_clock_skew(),
+            is_time_confirmed=self._clock.report().is_confirmed,
+            monotonic=time.monotonic(),
         )
         wanted = term.schedule.plan(seen)
         self._cancel_all_except(wanted)
         for name in sorted(wanted):
-            self._ensure_running(name)
+            self._ensure_running(name, term.schedule.trusted_time)
 
     def _cancel_all_except(self, wanted: set[str]) -> None:
         for name, process in self.runner.processes.items():
@@ -175,9 +181,9 @@ class Supervisor:
                 log.info("stopping a job", extra={"job": name})
                 process.cancel()
 
-    def _ensure_running(self, name: str) -> None:
+    def _ensure_running(self, name: str, trusted_time: float | None = None) -> None:
         if name not in self.runner.processes and (
-            error := self.runner.start(name, partial(self._on_report, name))
+            error := self.runner.start(name, partial(self._on_report, name), trusted_time)
         ):
             self._record_exit(name, error)
 
@@ -186,9 +192,9 @@ class Supervisor:
             self._follow_error, self._follow_exits = "", 0
         elif self._term is not None and JOBS[name].is_continuous:
             if kind == PASS_REPORT:
-                self._term.schedule.record_pass(name, time.time(), text)
+                self._term.schedule.record_pass(name, self._clock.now(), text)
             elif kind == ERROR_REPORT:
-                self._term.schedule.record_failure(name, time.time(), text)
+                self._term.schedule.record_failure(name, self._clock.now(), text)
 
     def _record_exit(self, name: str, error: str) -> None:
         if error:
@@ -199,22 +205,26 @@ class Supervisor:
             self._follow_error, self._follow_exits = error, self._follow_exits + 1
             self._follow_restart_at = time.monotonic() + restart_delay(self._follow_exits)
         elif self._term is not None:
-            self._term.schedule.record_exit(name, time.time(), error)
+            self._term.schedule.record_exit(name, self._clock.now(), error)
 
     def _save_state(self, term: _Term) -> None:
         state, now = term.schedule.state, time.monotonic()
-        is_due = state != term.saved and now - term.saved_at >= SAVE_INTERVAL_SECONDS
-        if is_due or _summarize(state) != _summarize(term.saved):
+        is_due = state.jobs != term.saved.jobs and now - term.saved_at >= SAVE_INTERVAL_SECONDS
+        cluster_time = self._clock.now()
+        if is_due or _summarize(state, cluster_time) != _summarize(term.saved, cluster_time):
             command = Command(catalog=CatalogCommand(upkeep=state.SerializeToString()))
             with suppress(NotLeader):  # leadership is being transferred
                 self._driver.propose(command.SerializeToString())
                 term.saved, term.saved_at = state, now
 
 
-def _summarize(state: UpkeepState) -> object:
+def _summarize(state: UpkeepState, now: float) -> object:
     """Return the parts of the state that do not change with every pass of a continuous job."""
-    now = time.time()
-    return dict(state.members), [
-        (job.name, job.state, job.since, job.next_run, job.has_passed, bool(job.failures), job.deadline < now)
-        for job in state.jobs
-    ]
+    return (
+        dict(state.members),
+        state.trusted_time // TRUSTED_TIME_SAVE_SECONDS,
+        [
+            (job.name, job.state, job.since, job.next_run, job.has_passed, bool(job.failures), job.deadline < now)
+            for job in state.jobs
+        ],
+    )

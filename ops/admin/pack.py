@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import split_location
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.progress import TerminalProgress
+from raftstorage.ops.supervision import limit_time
 from raftstorage.ops.terminal import echo
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -116,7 +118,7 @@ def pack(
                     "packing. Upgrade them"
                 )
             require_past(cluster, tid)
-            return admin.pack(cluster, tid, collect, on_progress)
+            return admin.pack(cluster, tid, collect, on_progress, now=limit_time(time.time()))
     except RequestRefused as refused:
         raise CommandError(f"the pack was refused: {refused.failure.message}") from None
     except ClusterError as error:

@@ -14,13 +14,14 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.connect import open_or_connect
+from raftstorage.client.cluster.times import resolve_pack_time
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.progress import ProgressBars
 from raftstorage.proto.records import references, unwrap
-from raftstorage.proto.tids import Z64, format_tid_time, next_tid, resolve_now
+from raftstorage.proto.tids import Z64, format_tid_time, next_tid
 from raftstorage.proto.util.text import format_count
 
 PREFETCH_BATCH_SIZE = 1000
@@ -82,7 +83,7 @@ def preview_pack(addresses: str, tid: bytes, collect: bool | None, timeout: floa
         storage.sync()
         cluster, last = storage.cluster, storage.lastTransaction()
         require_past(cluster, tid)
-        tid = min(last, resolve_now(tid, last, time.time()))
+        tid = resolve_pack_time(cluster, tid, last, time.time())
         preview = PackPreview(collect=not gc_marker.is_or_was_marked(cluster) if collect is None else collect)
         if tid < storage.lastPack():
             return preview

@@ -203,6 +203,8 @@ class BackupSet:
             if not archive.manifest.number:
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
             self.require_same_timeline(entry.id, requested, entry)
+            if at is not None and not parse_point(at)[1]:
+                archive.resolve_time(requested)  # refuses a time at which this database's tids were wrong
             point = self.stored_point(entry, requested)
             if point is None:
                 reason = f"a pack or prune has removed that point in time from the database {entry.name}"

@@ -17,10 +17,11 @@ from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, M
 from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, plan_prune
-from raftstorage.ops.supervision import report_error
+from raftstorage.ops.supervision import limit_time, report_error
+from raftstorage.proto.periods import time_to_tid
 from raftstorage.proto.retention import Retention as Retention
 from raftstorage.proto.retention import parse_retention as parse_retention
-from raftstorage.proto.tids import MAX_TID, Z64, next_tid, previous_tid, timestamp_tid
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, next_tid, previous_tid, timestamp_tid
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ def preview(archive: Archive, keep: Retention, now: float | None = None, *, keep
     """Work out what `prune` would do, without changing the backup."""
     clock = time.time()
     deleted = list(find_obsolete_files(archive, clock, with_blobs=True))
-    reference_time = archive.manifest.limit_clock(clock if now is None else now)
+    reference_time = _find_reference_time(archive, clock if now is None else now)
     plan = _plan(archive, keep, reference_time, keep_from)
     before = kept = [(first, last) for first, last, _ in archive.spans()]
     if plan.steps:
@@ -125,14 +126,14 @@ def prune(
         if is_large and 0 <= clock - manifest.pruned < MIN_PRUNE_INTERVAL_SECONDS:
             return
     try:
-        delete_files(archive, find_obsolete_files(archive, clock, with_blobs=True))
+        delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True))
         archive.store.remove_partial_files()
     except DAMAGE_ERRORS as error:
         raise _prune_failed(archive, error) from error
     except BackupError as error:
         _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}")
     manifest = archive.manifest
-    plan = _plan(archive, keep, manifest.limit_clock(clock if now is None else now), keep_from)
+    plan = _plan(archive, keep, _find_reference_time(archive, clock if now is None else now), keep_from)
     dropped = [part for part in manifest.parts if part not in plan.kept]
     if not dropped and not plan.rewritten:
         return
@@ -175,6 +176,13 @@ def _report_incomplete(problem: str) -> None:
     report_error(problem)
 
 
+def _find_reference_time(archive: Archive, now: float) -> float:
+    """Return the time from which retention counts back: the earliest that any witness gives for the latest run."""
+    now = archive.manifest.limit_clock(limit_time(now))
+    saved = archive.store.stat(archive.manifest.file_name)
+    return now if saved is None else min(now, saved.time + MAX_CLOCK_SKEW_SECONDS)
+
+
 def _plan(archive: Archive, keep: Retention, now: float, keep_from: bytes = MAX_TID) -> Plan:
     # Use the last tid of each period's final minute. The tid just before midnight would not do: tids count every
     # month as 31 days, so that tid can fall on a day that does not exist.
@@ -182,9 +190,10 @@ def _plan(archive: Archive, keep: Retention, now: float, keep_from: bytes = MAX_
         timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4
         for end in period_end_times(keep, datetime.fromtimestamp(now, UTC))
     )
-    limit = timestamp_tid(now - keep.days * 86400)
-    if not keep.days and now >= archive.manifest.limit_clock(float("inf")):
-        limit = archive.manifest.last  # a float cannot represent every tid
+    manifest, cutoff = archive.manifest, timestamp_tid(now - keep.days * 86400)
+    limit = time_to_tid(cutoff, manifest.last, manifest.wrong_periods, now, find_next=None)
+    if not keep.days and now >= manifest.limit_clock(float("inf")):
+        limit = manifest.last  # a float cannot represent every tid
     return plan_prune(archive, min(limit, keep_from), period_ends)
 
 

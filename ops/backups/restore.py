@@ -20,6 +20,7 @@ from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
 from raftstorage.client.storage.errors import zodb_errors
@@ -95,6 +96,7 @@ def restore_transactions(
         if has_mark := has_backup_mark(archive):
             gc_marker.store_mark(target)
         last = archive.read_despite_merges(point, restore_rest)
+        copy_periods(archive.manifest.wrong_periods, target, last or target.read_point())
         skip_issued_oids(archive, target)
         end_copy(target, last or target.read_point())
         if has_mark or gc_marker.has_mark(target):

@@ -58,7 +58,7 @@ def format_point_in_time(last: bytes) -> str:
 def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     """List the points in time that can be restored. Unless `as_json` is set, problems go to standard error."""
     problems = archive.exclude_corrupt_segments()
-    manifest = archive.manifest
+    manifest, periods = archive.manifest, archive.manifest.wrong_periods
     spans = [(format_tid_time(first), format_tid_time(last), every) for first, last, every in archive.spans()]
     blobs = [each for _, each in archive.blobs()]
     bytes_ = sum(part.size for part in manifest.parts) + sum(blobs)
@@ -68,9 +68,11 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
         "bytes": bytes_,
         "blobs": len(blobs),
         "moments": [{"from": first, "to": last, "all": every} for first, last, every in spans],
+        "wrong_periods": [{"from": format_tid_time(start), "to": format_tid_time(end)} for start, end in periods],
         "problems": problems,
     }
     lines = [f"{first} to {last}: any point in time" if every else last for first, last, every in spans]
+    lines += [f"{period}: by tid only, because a leader's clock was wrong" for period in periods]
     for problem in () if as_json else problems:
         echo(f"{problem}. Points in time that depend on it are not listed", err=True)
     files = f"segments: {len(manifest.parts)}, blobs: {len(blobs)}"

@@ -23,6 +23,7 @@ from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, Seg
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
+from raftstorage.client.cluster.times import read_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.ops.ancestry import is_rolled_back, read_position
@@ -35,6 +36,7 @@ from raftstorage.ops.backups.source_site import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
+from raftstorage.proto.periods import Periods, merge_periods
 from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
@@ -92,13 +94,14 @@ def back_up(
     run = _Run(archive, cluster, source.last_tid)
     run.on_bytes, run.position = on_bytes, source.position
     run.keeps_garbage = _read_mark(archive.manifest, cluster)
+    run.wrong_periods = read_periods(cluster)
     with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
         run.pool = pool
         while done.last < source.last_tid:
             done = run.publish_next_segment(done, source)
             on_segment(done)
     if not run.segments:
-        archive.publish(lambda old: _refresh_idle(old, cluster, source, run.keeps_garbage))
+        archive.publish(lambda old: _refresh_idle(old, cluster, source, run))
     source.require_unfenced()
     return done._replace(stale=source.describe_lag())
 
@@ -113,7 +116,7 @@ def _read_mark(manifest: Manifest, cluster: Cluster) -> bool:
     return manifest.keeps_garbage or gc_marker.has_mark(cluster)
 
 
-def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, keeps_garbage: bool) -> Manifest | None:
+def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Run) -> Manifest | None:
     """Return the manifest to publish after a run that found nothing new, or None if `old` is recent enough.
 
     The manifest's `checked` time can move backwards. This corrects a time that came from a wrong clock or was
@@ -125,13 +128,15 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, keeps_ga
     new = replace(
         new,
         recorded=_next_position(old, source.position, old.last),
-        keeps_garbage=old.keeps_garbage or keeps_garbage,
+        keeps_garbage=old.keeps_garbage or run.keeps_garbage,
+        wrong_periods=merge_periods(old.wrong_periods + run.wrong_periods),
     )
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
     )
     is_same = (old.history, old.promoted, old.recorded) == (new.history, new.promoted, new.recorded)
-    return None if is_recent and is_same and old.keeps_garbage == new.keeps_garbage else new
+    has_same_marks = (old.keeps_garbage, old.wrong_periods) == (new.keeps_garbage, new.wrong_periods)
+    return None if is_recent and is_same and has_same_marks else new
 
 
 def _next_position(old: Manifest, source: Position, last: bytes, pack_steps: int = 0) -> Position:
@@ -256,6 +261,7 @@ class _Run:
         self._uploaded: set[bytes] = set()  # digests of the blobs stored for the current segment
         self.segments = 0
         self.keeps_garbage = False
+        self.wrong_periods: Periods = ()
         self.pool: ThreadPoolExecutor
         self.on_bytes: Callable[[int], object] = lambda _: None
 
@@ -330,6 +336,7 @@ class _Run:
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
+                wrong_periods=merge_periods(old.wrong_periods + self.wrong_periods),
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

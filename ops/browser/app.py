@@ -23,11 +23,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from flask import Flask, Response, redirect, render_template, request, url_for
+from raftstorage.client.cluster.times import resolve_point
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
-from raftstorage.proto.tids import parse_oid, parse_point_in_time, parse_tid
+from raftstorage.proto.tids import parse_oid, parse_tid
 
 from .source import NotFound, ReferenceIndex, Source
 from .views import BlobPages, HistoryPages, ObjectPages, ReferencePages
@@ -102,7 +103,7 @@ class JumpPage:
         try:
             oid = parse_oid(words)
         except ValueError:
-            return redirect(url_for("transactions", until=parse_point_in_time(words).hex()))
+            return redirect(url_for("transactions", until=resolve_point(self._source.storage, words).hex()))
         return redirect(url_for("object", oid=f"{int.from_bytes(oid):x}"))
 
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from flask import request, url_for
-from raftstorage.proto.tids import Z64, parse_point_in_time
+from raftstorage.client.cluster.times import resolve_point
+from raftstorage.proto.tids import Z64
 
 #: The maximum number of breadcrumbs in a URL, and of characters in each step.
 _MAX_CRUMBS, _MAX_STEP_CHARS = 12, 80
@@ -107,13 +108,13 @@ def parse_location(oid: bytes, crumbs: Sequence[str], at: bytes | None) -> Locat
     return object_location(oid, (), at)
 
 
-def requested_location(oid: str) -> Location:
+def requested_location(oid: str, storage: object) -> Location:
     """Return the location that the current request names. Raises ValueError if the oid or time is invalid."""
     at = request.args.get("at", "").strip()
     if not _HEX.fullmatch(oid):
         raise ValueError(f"invalid oid: {oid[:100]!r}")
     return parse_location(
-        int(oid, 16).to_bytes(8), request.args.getlist("way"), parse_point_in_time(at) if at else None
+        int(oid, 16).to_bytes(8), request.args.getlist("way"), resolve_point(storage, at) if at else None
     )
 
 

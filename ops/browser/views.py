@@ -12,11 +12,12 @@ from functools import partial
 from typing import Any
 
 from flask import abort, render_template, request, send_file, url_for
+from raftstorage.client.cluster.times import resolve_point
 from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.ops.inspection.log import decode_extension
 from raftstorage.ops.inspection.log import decode_text as decoded
 from raftstorage.ops.inspection.pickle_reader import Reference
-from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_point_in_time, parse_tid, previous_tid
+from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_tid, previous_tid
 
 from .btrees import MAX_COUNTED_LEAVES, Size, children_of, extract_contents, is_collection
 from .diff import NOTHING, Change, diff_records, diff_text
@@ -187,7 +188,7 @@ class ObjectPages:
         return self.object("0")
 
     def object(self, oid: str) -> Any:
-        location = requested_location(oid)
+        location = requested_location(oid, self._source.storage)
         view = Snapshot(self._source, location.at or self._source.latest_tid())
         found = view.find(location.oid)
         if found is None:
@@ -250,7 +251,7 @@ class ReferencePages:
 
     def references(self, oid: str) -> Any:
         """List the objects that currently refer to `oid`, each with its path from the root."""
-        location = requested_location(oid).containing_object().at_tid(None)
+        location = requested_location(oid, self._source.storage).containing_object().at_tid(None)
         graph = self._reference_index.graph()
         view = Snapshot(self._source, self._source.latest_tid())
         holders = [] if graph is None else graph.referrers(location.oid)[requested_offset() :]
@@ -305,7 +306,7 @@ class HistoryPages:
         self._source, self._reference_index = source, reference_index
 
     def history(self, oid: str) -> Any:
-        location = requested_location(oid).containing_object()
+        location = requested_location(oid, self._source.storage).containing_object()
         view = Snapshot(self._source, self._source.latest_tid())
         found = view.find(location.oid)
         oids = _component_oids(view, found) if found else [location.oid]
@@ -331,7 +332,7 @@ class HistoryPages:
     def transactions(self) -> Any:
         until, user = (request.args.get(name, "").strip() for name in ("until", "user"))
         found = self._source.transactions(
-            parse_point_in_time(until) if until else MAX_TID, _LIST_PAGE_SIZE + 1, user
+            resolve_point(self._source.storage, until) if until else MAX_TID, _LIST_PAGE_SIZE + 1, user
         )
         return render_template(
             "transactions.html",

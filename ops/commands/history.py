@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import Annotated
 
 import typer
+from raftstorage.client.cluster.times import resolve_point
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.connect import locate_siblings, open_client, require_existing
 from raftstorage.ops.options import (
@@ -25,7 +26,6 @@ from raftstorage.proto.tids import (
     MAX_TID,
     TIME_FORMAT_HELP,
     Z64,
-    check_point_in_time,
     parse_oid,
     parse_point_in_time,
     parse_tid,
@@ -58,14 +58,14 @@ def log(
     The newest transaction comes first, except with --follow. On a terminal, the output is a table that also shows
     object counts and sizes. Piped output has exact times and no header.
     """
-    first = parse_point_in_time(since) if since else Z64
-    last = parse_point_in_time(until) if until else MAX_TID
+    for moment in filter(None, (since, until)):
+        parse_point_in_time(moment)  # validate the time before connecting
     only = parse_oid(oid) if oid else None
     with open_client(addresses, wait_timeout, "log", inspect_only=True) as storage:
         from raftstorage.ops.inspection import log as module
 
-        for moment in filter(None, (since, until)):
-            check_point_in_time(storage, moment)
+        first = resolve_point(storage, since, accepts_now=False) if since else Z64
+        last = resolve_point(storage, until) if until else MAX_TID
         criteria = module.TransactionFilter(user, first, last, only)
         follower = module.LogFollower(storage) if follow else None
         found = module.latest_transactions(storage, criteria, count or None)
@@ -105,13 +105,13 @@ def show(
 
     No application classes are imported.
     """
-    moment = parse_point_in_time(at) if at else None
+    if at:
+        parse_point_in_time(at)  # validate the time before connecting
     parse_oid(name)
     with open_client(addresses, wait_timeout, "show", inspect_only=True) as storage:
         from raftstorage.ops.inspection import show as module
 
-        if at:
-            check_point_in_time(storage, at)
+        moment = resolve_point(storage, at) if at else None
         found = module.describe(storage, name, at=moment, revisions=revisions)
         if as_json:
             print_json(found)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.times import resolve_point
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.connect import check_addresses
@@ -131,13 +132,15 @@ def export(
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint
 
     check_addresses(from_)
-    first = parse_point_in_time(since) if since else Z64
+    if since:
+        parse_point_in_time(since)  # validate the time before connecting
     if since and current:
         raise ValueError("--since and --current cannot be used together")
     with (
         ClusterEndpoint(from_, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
         open_target(target, blob_dir) as endpoint,
     ):
+        first = resolve_point(cluster.storage, since, accepts_now=False) if since else Z64
         bars = ProgressBars()
         outcome = copy(
             cluster, endpoint, bars, current_only=current, verify=verify, same_database=same_database, since=first

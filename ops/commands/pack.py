@@ -17,6 +17,7 @@ from raftstorage.ops.admin.databases import Outcome, run_on_databases
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.options import AllOption, ChangedDatabaseOption, JsonOption, LeaderTimeout, duration_option
+from raftstorage.ops.supervision import limit_time
 from raftstorage.ops.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, split_database
@@ -75,7 +76,7 @@ def pack(
     pack continues in the cluster. Exit status: 0 done, 1 refused or no leader, 2 invalid arguments, 3 packed, but
     garbage could not be collected.
     """
-    tid = pack_module.tid_to_pack_to(days, at, time.time())
+    tid = pack_module.tid_to_pack_to(days, at, limit_time(time.time()))
     removes_all = days is None and at is None
     if collect_in and not scheduled:
         raise ValueError("--collect-in requires --scheduled")

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from raftstorage.client.cluster.times import resolve_time
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.backup_key import with_key_file
 from raftstorage.ops.errors import CommandError
@@ -21,7 +22,6 @@ from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     TIME_FORMAT_HELP,
     Z64,
-    check_point_in_time,
     format_tid_time,
     is_tid,
     parse_point_in_time,
@@ -232,13 +232,12 @@ def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
 def _resolve_time(db: Database, at: str) -> bytes:
     """Return the tid for the time `at`.
 
-    Raises ValueError if the time is in the future, or in a period when a clock ran ahead.
+    Raises ValueError if the time is in the future, or in a period when a clock was wrong.
     """
     tid = parse_point_in_time(at)
     if is_tid(at):
         return tid
-    check_point_in_time(db.storage, at)
     if tid > seconds_to_tid(time.time() + MAX_CLOCK_SKEW_SECONDS):
         raise ValueError(f"{at} is in the future. Times are in UTC unless they name a zone")
     db.storage.catch_up()
-    return min(tid, db.storage.lastTransaction())
+    return min(resolve_time(db.storage, tid), db.storage.lastTransaction())

@@ -13,6 +13,7 @@ from itertools import takewhile
 from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions, set_site_role
 from raftstorage.client.cluster.filling import begin_filling, end_filling
+from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event, GapAhead
@@ -243,6 +244,7 @@ class Replicator:
             end_filling(self._target, self._last, self._role.following)
         self._was_filling = is_filling
         if should_report:
+            copy_periods(self._source.read_periods(), self._target, self._last)
             self._report_progress(complete)
         return self._last
 

@@ -28,6 +28,7 @@ from raftstorage.client.cluster.admin import (
 )
 from raftstorage.client.cluster.blobs import download
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.times import read_periods
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
@@ -37,6 +38,7 @@ from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
+from raftstorage.proto.periods import Periods
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64, next_tid
 
@@ -134,6 +136,10 @@ class Source(ABC):
     @abstractmethod
     def keeps_garbage(self) -> bool:
         """Return whether the source has the keep-garbage mark outside its transactions."""
+
+    @abstractmethod
+    def read_periods(self) -> Periods:
+        """Return the source's periods of wrong tids."""
 
     @abstractmethod
     def read_position(self) -> Position:
@@ -244,6 +250,9 @@ class ClusterSource(Source):
 
     def keeps_garbage(self) -> bool:
         return gc_marker.has_mark(self.cluster)
+
+    def read_periods(self) -> Periods:
+        return read_periods(self.cluster)
 
     def is_primary(self) -> bool:
         return self.cluster.site.accepts_writes
@@ -402,6 +411,9 @@ class BackupSource(Source):
 
     def keeps_garbage(self) -> bool:
         return bool(self._open_archive().manifest.keeps_garbage)
+
+    def read_periods(self) -> Periods:
+        return self._open_archive().manifest.wrong_periods
 
     def _next_part(self, last: bytes) -> SegmentInfo:
         """Return the segment to read after `last`. If several overlap, prefer full history, then small size."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import IO
 
+from raftstorage.ops.supervision import limit_time
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import Fenced
 from raftstorage.ops.tier.ownership import Owner, Ownership
@@ -161,7 +162,7 @@ class Sweep:
         made for an earlier owner are obsolete too.
         """
         store_time = time.time() if self._dry_run else self._epoch_began_at()
-        leader_time = self._cluster.query().clock / 1000
+        leader_time = limit_time(self._cluster.query().clock / 1000)
         due, obsolete = None, []
         for file in reversed(list(self._store.files(SWEEPS_PREFIX))):
             epoch = parse_number(file.name, SWEEPS_PREFIX)

@@ -185,6 +185,7 @@ def copy(
                 f"other databases may refer to the source: never pack {target.name} with garbage collection "
                 "(`pack-gc false`), and run `raftstorage keep-garbage` after importing it into a cluster"
             )
+        target.store_periods(source, outcome.last)
         if start <= outcome.last:
             _copy_transactions(source, target, start, outcome, bars, current_only)
             while (last := source.consistent_tid(outcome.last)) > outcome.last:

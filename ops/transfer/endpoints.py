@@ -26,6 +26,7 @@ from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.cluster.filling import require_complete
+from raftstorage.client.cluster.times import copy_periods, read_storage_periods
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.gaps import end_copy
@@ -280,6 +281,12 @@ class Target(Endpoint):
         """Set the keep-garbage mark without a transaction. Returns False if the storage cannot do that."""
         with zodb_errors():
             return isinstance(self.storage, ClientStorage) and gc_marker.store_mark(self.storage.cluster)
+
+    def store_periods(self, source: Endpoint, last: bytes) -> None:
+        """Copy the source's periods of wrong tids up to the tid `last`, if this storage can record them."""
+        if isinstance(self.storage, ClientStorage):
+            with zodb_errors():
+                copy_periods(read_storage_periods(source.storage), self.storage.cluster, last)
 
     def lacks_root_mark(self) -> bool:
         """Return whether the storage has the keep-garbage mark, but not where older clients look for it."""

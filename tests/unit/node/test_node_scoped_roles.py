@@ -143,6 +143,7 @@ def test_no_request_shows_or_changes_another_database(
         "check_blob_store": {"epoch": 1},
         "list_subscriptions": {},
         "keep_garbage": {},
+        "add_periods": {},
         "set_filling": {"last_tid": tid},
         "pack_progress": {},
         "subscribe": {"name": f"{RIVAL} backup", "ends": True},

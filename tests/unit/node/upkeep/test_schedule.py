@@ -207,9 +207,35 @@ def test_a_separate_job_replaces_the_nodes_job_and_counts_for_its_health():
     assert cluster.runs.keys() == JOBS.keys() - {"backup", "offload"} and cluster.overdue() == {"offload"}
 
 
-def test_a_clock_that_is_a_year_ahead_deletes_nothing_and_postpones_nothing_for_long():
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(
+    ("jump_days", "is_confirmed", "trusted_days"),
+    [(0, False, 1), (400, False, 2), (-400, False, 0), (400, True, 401), (-400, True, -399), (0.5, False, 1.5)],
+)
+def test_the_trusted_time_after_a_jump_and_a_day(jump_days, is_confirmed, trusted_days, is_restarted):
+    cluster = MockCluster()
+    cluster.step(0)
+    cluster.now += jump_days * DAY
+    if is_restarted:
+        cluster.elect()
+    for hour in range(25):
+        cluster.step(HOUR if hour else 0, monotonic=hour * HOUR, is_time_confirmed=is_confirmed)
+    assert cluster.schedule.state.trusted_time == START + trusted_days * DAY
+
+
+def test_the_trusted_time_starts_from_the_jobs_of_an_older_release():
+    cluster = MockCluster()
+    cluster.step(0)
+    state = cluster.schedule.state
+    state.ClearField("trusted_time")
+    schedule = Schedule(SETTINGS, state)
+    schedule.plan(Observation(START + 400 * DAY, cluster.members))
+    assert schedule.trusted_time == START
+
+
+def test_a_clock_that_was_a_year_ahead_postpones_nothing_for_long():
     cluster = MockCluster(SETTINGS | {"verify-every": "1"})
     cluster.now += 365 * DAY
-    assert cluster.run_day(clock_skew=365 * DAY) == {"backup", "verify", "backup-try"}
+    cluster.run_day()
     cluster.now = START
     assert cluster.run_day() >= {"pack", "prune", "verify"}

@@ -160,6 +160,16 @@ def test_clock_skew_is_reported() -> None:
     assert "7442 is 89,000 s ahead of the clock of" in found.text
 
 
+def test_the_time_that_the_leader_uses_is_reported() -> None:
+    statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
+    leader = statuses[0].reply
+    assert leader is not None
+    leader.is_clock_disputed = True
+    assert "may put wrong timestamps into the history" in str(diagnose(statuses)[0])
+    leader.is_clock_disputed, leader.clock_correction = False, -7200
+    assert "from the median" in str(diagnose(statuses)[0])
+
+
 def test_a_future_timestamp_is_reported() -> None:
     """It is reported even after the clock that caused it has been corrected."""
     leader = node(1, "leader", 1)

@@ -1,0 +1,32 @@
+"""Stores the periods in which a database's tids did not show the time. See `proto/periods.py`."""
+
+from __future__ import annotations
+
+from raftstorage.node.engine.kv import Change
+from raftstorage.node.engine.schema import FILLING_FORMAT, PERIODS_KEY, seal
+from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.types import ApplyResult
+from raftstorage.proto import PERIODS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.periods import decode_periods, encode_periods, merge_periods
+
+
+def apply_periods(
+    state: EngineState, index: int, command: pb.PeriodsCommand, changes: list[Change]
+) -> ApplyResult:
+    if not state.supports_level(PERIODS_LEVEL):
+        return ApplyResult(index, rejection="unknown command type: this version does not support it")
+    ended = merge_periods((*decode_periods(state.periods.ended), *decode_periods(command.ended)))
+    stored = pb.PeriodsCommand(ended=encode_periods(ended))
+    if (latest := command if command.HasField("current") else state.periods).current.tid:
+        stored.current.CopyFrom(latest.current)
+    state.periods = stored
+    state.shared.format = max(state.shared.format, FILLING_FORMAT)
+    changes.append(("meta", PERIODS_KEY, seal(stored.SerializeToString(deterministic=True))))
+    return ApplyResult(index)
+
+
+def list_periods(state: EngineState) -> pb.WrongPeriods:
+    """Return all periods, including the period that has not ended."""
+    current = [state.periods.current.period] if state.periods.current.tid else []
+    return pb.WrongPeriods(periods=[*state.periods.ended.periods, *current])
