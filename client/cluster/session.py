@@ -36,13 +36,8 @@ from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import Access
 
 from .direct import supported_direct_calls
+from .multipart import Callback, CancelRequest, MultipartCall
 from .paths import FULL_SIZE_PING, Dial, PathProbe, Stream
-
-#: Called with a request's response, or with None if the stream was lost first.
-Callback = Callable[[pb.Event | None], None]
-#: Cancels a request. Returns True if the request was not sent and never will be, although some of its parts may
-#: have been. Returns False if the request was already sent and its response is still pending.
-CancelRequest = Callable[[], bool]
 
 log = logging.getLogger(__name__)
 
@@ -83,91 +78,6 @@ class Redirect(ClusterError):
     def __init__(self, message: str, members: Sequence[pb.Member]) -> None:
         super().__init__(message)
         self.members = members
-
-
-class MultipartCall:
-    """Produces the requests of a large call: first its parts, and then the call itself.
-
-    The node responds to a part only to refuse it. If the call itself has not been sent yet, that refusal becomes
-    the call's response.
-
-    `expect` allocates a request id and registers a callback for its response. `forget` unregisters the callback.
-    """
-
-    def __init__(
-        self,
-        call: Call,
-        callback: Callback | None,
-        expect: Callable[[Callback | None], int],
-        forget: Callable[[int], None],
-    ) -> None:
-        self.call = call
-        self._callback = callback
-        self._expect = expect
-        self._forget = forget
-        self._ids: list[int] = []
-        self._sent = 0
-        self._completed = False
-
-    @property
-    def done(self) -> bool:
-        """Whether all requests have been sent, or the call has been completed or cancelled."""
-        return self._completed or self._sent > len(self.call.parts)
-
-    def next(self) -> pb.RequestBatch:
-        """Return a batch that contains the next request."""
-        batch = pb.RequestBatch()
-        number = self._sent
-        self._sent += 1
-        last = number == len(self.call.parts)
-        request_id = self._expect(self._complete if last else self._on_part_response)
-        self._ids.append(request_id)
-        if last:
-            getattr(batch.requests.add(id=request_id), self.call.kind).CopyFrom(self.call.message)
-        else:
-            request = batch.requests.add(id=request_id)
-            request.part.transaction_id = self.call.message.transaction_id
-            request.part.number = number
-            request.part.transaction = self.call.parts[number]
-        return batch
-
-    def cancel(self) -> bool:
-        """See `CancelRequest`."""
-        if self._sent > len(self.call.parts):
-            return False
-        self.abandon()
-        return True
-
-    def abandon(self) -> None:
-        """Stop sending requests, and ignore all responses."""
-        self._completed = True
-        for request_id in self._ids:
-            self._forget(request_id)
-        self._ids.clear()
-
-    def fail(self, error: Exception) -> None:
-        """Fail the call because its next part could not be read."""
-        why = f"the transaction cannot be read back from its temporary file: {type(error).__name__}: {error}"
-        self._complete(pb.Event(failure=pb.Failure(reason=pb.INVALID, message=why)))
-
-    def on_stream_lost(self) -> None:
-        """Fail the call because the stream was lost."""
-        self._complete(None)
-
-    def _on_part_response(self, event: pb.Event | None) -> None:
-        """Complete the call with a part's refusal, unless the call itself has already been sent.
-
-        A call that was sent gets its own response, which may be a success: while it waits for a new leader to
-        become ready, the parts of a later attempt can arrive and complete the transaction.
-        """
-        if event is None or not self.done:
-            self._complete(event)
-
-    def _complete(self, event: pb.Event | None) -> None:
-        if not self._completed:
-            self.abandon()
-            if self._callback is not None:
-                self._callback(event)
 
 
 class ConnectionOwner(Protocol):
@@ -441,7 +351,7 @@ class Connection:
 
     async def _find_direct_path(self) -> None:
         self._is_direct_usable = await self._create_probe().find([self.replica.address]) is not None
-        self._searches.record_search(self._loop.time())
+        self._searches.restart(self._loop.time(), RETURN_AFTER_SECONDS)
         if self._is_direct_usable:
             self._return_to_direct()
 

@@ -14,8 +14,8 @@ from .retry import Call
 RELAY_AFTER_SECONDS = 1.0
 #: The pause between searches for a relay doubles within these bounds. For the leader, it stays at the minimum.
 MIN_SEARCH_PAUSE_SECONDS, MAX_SEARCH_PAUSE_SECONDS = 1.0, 30.0
-#: The first pause before a relayed connection tries the direct path again. It doubles up to the same maximum.
-RETURN_AFTER_SECONDS = 4.0
+#: How often a relayed connection tries the direct path again.
+RETURN_AFTER_SECONDS = 5.0
 #: The number of relays that one search tries.
 MAX_RELAYS_PER_SEARCH = 4
 

@@ -18,7 +18,6 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import session
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.routing import relays
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin.members import change_members
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
@@ -47,7 +46,6 @@ def quick(monkeypatch):
     monkeypatch.setattr(session, "SUSPECT_AFTER_SECONDS", 0.2)
     monkeypatch.setattr(session, "RESET_NEEDED_AFTER_SECONDS", 1000.0)
     monkeypatch.setattr(session, "RETURN_AFTER_SECONDS", 0.2)
-    monkeypatch.setattr(relays, "MAX_SEARCH_PAUSE_SECONDS", 1.0)
 
 
 @pytest.fixture(scope="module")
