@@ -9,7 +9,8 @@ from raftstorage.client.routing.retry import Flow, FlowInput, Response, Send, Si
 from raftstorage.proto import storage_pb2 as pb
 
 from .loop import Result
-from .session import CancelRequest, Connection
+from .multipart import CancelRequest
+from .session import Connection
 
 #: Requests that are cancelled, if still unsent, when the flow finishes or moves on to another replica.
 _CANCELLABLE = frozenset({"vote", "commit", "finish"})

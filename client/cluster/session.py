@@ -213,7 +213,7 @@ class Connection:
         if not self.replica.connected:
             return None
         if self._holds is not None:
-            self._holds.record(call, self._loop.time())
+            callback = partial(self._record_holds, call, callback)
         if call.parts is not NO_PARTS:
             multipart = MultipartCall(call, callback, self._expect, self._forget)
             self._multipart_calls.append(multipart)
@@ -226,6 +226,12 @@ class Connection:
         else:
             self._wake_writer()
         return partial(self._cancel_request, request_id)
+
+    def _record_holds(self, call: Call, callback: Callback | None, response: pb.Event | None) -> None:
+        if self._holds is not None and response is not None:
+            self._holds.record(call, response, self._loop.time())
+        if callback is not None:
+            callback(response)
 
     def _repeat_if_lost(self, call: Call, response: pb.Event | None) -> None:
         """Repeat an abort or release on the next stream. A node that misses the loss keeps the session's locks."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
 
 from .balancer import Replica, ReplicaTable
-from .retry import Call
+from .retry import OVERLOAD_REASONS, Call
 
 #: How long a direct connection has to succeed before relays are tried. When a node crashes, the other nodes thus
 #: hold their election before all clients ask them for a relay.
@@ -18,6 +19,8 @@ MIN_SEARCH_PAUSE_SECONDS, MAX_SEARCH_PAUSE_SECONDS = 1.0, 30.0
 RETURN_AFTER_SECONDS = 5.0
 #: The number of relays that one search tries.
 MAX_RELAYS_PER_SEARCH = 4
+#: Expired holds are dropped when a session has more than this many.
+MAX_UNCHECKED_HOLDS = 256
 
 
 def list_routes(table: ReplicaTable, replica: Replica) -> list[Route]:
@@ -58,27 +61,28 @@ class SessionHolds:
         self._lease_seconds = lease_seconds
         self._expiry: dict[bytes, float] = {}  # by transaction id or reservation id, or the kind of the hold
 
-    def record(self, call: Call, now: float) -> None:
-        """Record a request that is being sent."""
-        message = call.message
+    def record(self, call: Call, response: pb.Event, now: float) -> None:
+        """Record a request that the node has answered."""
+        if len(self._expiry) > MAX_UNCHECKED_HOLDS:
+            self.is_empty(now)  # drops the expired holds
+        message, is_refused = call.message, response.HasField("failure") or bool(response.vote.conflicts)
         match call.kind:
-            case "vote":
-                self.renew(message.transaction_id, now)
-            case "reserve":
-                self.renew(message.id, now + message.wait_ms / 1000)
-            case "blob_chunk":
-                self.renew(b"upload", now)
-            case "hold_writers":
-                self._expiry[b"writers"] = -math.inf if message.release else math.inf
-            case "finish" | "commit" | "abort":
+            case "finish" | "commit" | "abort" if response.failure.reason not in OVERLOAD_REASONS:
                 self._expiry.pop(message.transaction_id, None)
                 self._expiry.pop(b"upload", None)
             case "release":
                 self._expiry.pop(message.id, None)
-
-    def renew(self, key: bytes, now: float) -> None:
-        """Record that the lease of `key` starts at `now`."""
-        self._expiry[key] = now + self._lease_seconds
+            case _ if is_refused:
+                pass
+            case "vote":
+                self._expiry[message.transaction_id] = now + self._lease_seconds
+            case "reserve":
+                queued_ms = 0 if response.reserved.last_tid else message.wait_ms
+                self._expiry[message.id] = now + (queued_ms + message.hold_ms) / 1000
+            case "blob_chunk":
+                self._expiry[b"upload"] = now + self._lease_seconds
+            case "hold_writers":
+                self._expiry[b"writers"] = -math.inf if message.release else math.inf
 
     def is_empty(self, now: float) -> bool:
         self._expiry = {key: until for key, until in self._expiry.items() if until > now}

@@ -59,7 +59,7 @@ RETRY_CUTOFF_SECONDS = 0.05
 READ_ONLY_RETRY_SECONDS = 0.5
 #: How long the calling thread waits for the leader's response before the event loop retries the request. A vote
 #: can take this long if it is waiting for a lock.
-MAX_DIRECT_WAIT_SECONDS = 5.0
+MAX_DIRECT_WAIT_SECONDS = 3.0
 #: How long after the deadline to wait for the response to an Abort, provided that the leader is responsive.
 ABORT_TIMEOUT_SECONDS = 5.0
 #: Calls that scan the database. Each keeps its node busy for a while.
@@ -541,6 +541,7 @@ def leader_flow(
             send: Send | None = Send(target.address, current, attempt)
             wait = min((deadline - clock()) / 2, MAX_DIRECT_WAIT_SECONDS)
             is_overloaded = False
+            is_substitute = target.node_id != table.leader_id and not table.can_reach_leader()
             while True:
                 outcome = yield Step(send, max(0.0, wait))
                 send, wait = None, min(deadline - clock(), 1.0)
@@ -595,6 +596,9 @@ def leader_flow(
                     break
                 elif table.term > tried_in_term and table.leader() not in (None, target):
                     break  # there is a new leader, and the old leader may never respond
+                elif is_substitute and table.can_reach_leader() and table.leader() is not target:
+                    tried.clear()
+                    break  # the leader is back, and the replica that was tried instead may be unreachable too
             if not is_overloaded:
                 holder = ""
     except ClusterError as error:  # raised by this flow, or thrown into it by its driver

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,7 +23,9 @@ from raftstorage.proto.transport.relay import Route
 RETRY_SECONDS = 0.5
 #: A node that does not respond within this time is considered unreachable.
 UNREACHABLE_SECONDS = 3.0
-_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED)
+#: When a progress report is this late and the node responds on a new connection, the old connection is replaced.
+OVERDUE_SECONDS = 4.0
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.CANCELLED)
 
 
 @dataclass
@@ -143,10 +145,10 @@ def _verify_node(
         node.error = status.error
         return
     deadline = time.monotonic() + timeout
-    pause = threading.Event()
+    pause, overdue = threading.Event(), OVERDUE_SECONDS
     while True:
         try:
-            for report in _stream_reports(node.address, request, timeout, access):
+            for report in _stream_reports(node.address, request, timeout, overdue, access):
                 node.report = report
                 node.problems += report.problems
                 node.error = ""
@@ -157,25 +159,53 @@ def _verify_node(
             node.error = str(details) if code is grpc.StatusCode.FAILED_PRECONDITION else f"{code.name}: {details}"
             node.problems.clear()
             node.report = pb.VerifyReport()
+            if code is grpc.StatusCode.CANCELLED:
+                overdue *= 2  # the node may just report slowly
             if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
                 return
         pause.wait(RETRY_SECONDS)
 
 
-def _stream_reports(address: str, request: pb.VerifyRequest, timeout: float, access: CommandAccess) -> Any:
-    """Yield a node's progress reports. Raises grpc.RpcError after `timeout` seconds without a report."""
+def _stream_reports(
+    address: str, request: pb.VerifyRequest, timeout: float, overdue: float, access: CommandAccess
+) -> Iterator[pb.VerifyReport]:
+    """Yield a node's progress reports.
+
+    Raises grpc.RpcError after `timeout` seconds without a report, or after `overdue` seconds if the node responds
+    on a new connection.
+    """
     with member_channel(address, CHANNEL_OPTIONS, access) as channel:
         call = admin_pb2_grpc.AdminStub(channel).Verify(request)  # type: ignore[no-untyped-call]
-        watchdog = threading.Timer(timeout, call.cancel)
-        watchdog.start()
+        reported_at, ended = time.monotonic(), threading.Event()
+
+        def cancel_when_dead() -> None:
+            silent_since = 0.0  # the `reported_at` after which the node has responded on a new connection
+            while not ended.wait(min(1.0, timeout)):
+                since = reported_at
+                if silent_since == since or time.monotonic() - since > timeout:
+                    call.cancel()
+                    return
+                if time.monotonic() - since > overdue and _responds(address, access):
+                    silent_since = since
+
+        threading.Thread(target=cancel_when_dead, daemon=True).start()
         try:
             for report in call:
-                watchdog.cancel()
+                reported_at = time.monotonic()
                 yield report
-                watchdog = threading.Timer(timeout, call.cancel)
-                watchdog.start()
         finally:
-            watchdog.cancel()
+            ended.set()
+
+
+def _responds(address: str, access: CommandAccess) -> bool:
+    """Return whether a node responds on a new connection."""
+    with member_channel(address, CHANNEL_OPTIONS, access) as channel:
+        try:
+            stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+            stub.Identify(pb.IdentifyRequest(), timeout=UNREACHABLE_SECONDS)
+        except grpc.RpcError:
+            return False
+    return True
 
 
 def _compare_digests(nodes: Sequence[NodeResult]) -> list[str]:

@@ -398,7 +398,8 @@ def command_channels(
     opened = {}
     for address, target in targets.items():
         authority = "localhost" if address.startswith(UNIX_PREFIX) else address
-        given = [*options, ("grpc.default_authority", authority)]
+        # Channels would otherwise share a connection, so a new channel could get a connection that is dead.
+        given = [*options, ("grpc.default_authority", authority), ("grpc.use_local_subchannel_pool", 1)]
         opened[address] = (
             grpc.insecure_channel(target, options=given)
             if resolved_access is None

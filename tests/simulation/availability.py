@@ -96,6 +96,12 @@ OUTAGES: dict[str, Outage] = {
     "leader cut from the nodes": Outage(lambda of: [lasting("part", of.leader)], leader_stays=False),
     "deaf leader": Outage(lambda of: [lasting("deafen", of.leader)], leader_stays=False),
     "mute leader": Outage(lambda of: [lasting("silence", of.leader)], leader_stays=False),
+    "leader cut from the clients": Outage(
+        lambda of: [lasting("cut off from clients", of.leader)], has_spare=True, leader_stays=True
+    ),
+    "majority cut from the clients": Outage(
+        lambda of: [lasting("cut off from clients", of.leader + of.majority[1:])], leader_stays=True
+    ),
     "bridge": Outage(lambda of: [lasting("bridge", of.minority[:1])]),
 }
 

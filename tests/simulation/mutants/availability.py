@@ -33,7 +33,12 @@ def never_extends_the_election_timeout() -> AbstractContextManager[object]:
     return mock.patch.object(core, "MAX_TIMEOUT_DOUBLINGS", 0)
 
 
+def never_uses_a_relay() -> AbstractContextManager[object]:
+    return mock.patch("raftstorage.client.routing.relays.MAX_RELAYS_PER_SEARCH", 0)
+
+
 AVAILABILITY_MUTANTS = [
+    never_uses_a_relay,
     counts_stalled_voters_as_spare,
     takes_heartbeats_for_progress,
     keeps_leadership_on_a_slow_disk,

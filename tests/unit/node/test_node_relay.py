@@ -19,6 +19,7 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import session
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service import server as node_server
+from raftstorage.ops.admin import verify
 from raftstorage.ops.admin.members import change_members
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
@@ -261,6 +262,27 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
         run("verify", address)
         run("backup", str(tmp_path / "backup"), "--from", address)
         run("pack", address, "--days", "30")
+
+
+def test_verify_replaces_a_connection_that_is_forgotten(tmp_path, monkeypatch):
+    monkeypatch.setattr(verify, "OVERDUE_SECONDS", 0.1)
+    with start_gated_nodes(tmp_path, count=1) as nodes, open_database(nodes.addresses) as db:
+        write(db, value=1)
+        verifier = nodes.nodes[1]._server._servers[0]._methods["/raftstorage.v1.Admin/Verify"]
+        calls = []
+
+        async def forget_first_call(request, context):
+            calls.append(request)
+            if len(calls) == 1:
+                await nodes.gates[1].set_mode("forget")
+            async for report in verifier.unary_stream(request, context):
+                yield report
+
+        nodes.nodes[1]._server._servers[0]._methods["/raftstorage.v1.Admin/Verify"] = verifier._replace(
+            unary_stream=forget_first_call
+        )
+        assert verify.verify([nodes.addresses], tid=None, references=False, timeout=SECONDS).ok
+        assert len(calls) >= 2
 
 
 def test_a_secondary_site_follows_through_one_address(tmp_path, wait_for):

@@ -124,6 +124,38 @@ def test_slow_transfer_counts_as_activity(
     assert run_in_loop(run_check) is suspect
 
 
+@pytest.mark.parametrize(("is_stalled", "suspect"), [(False, False), (True, True)])
+def test_arriving_data_does_not_hide_that_sent_data_is_lost(storage: Any, is_stalled: bool, suspect: bool) -> None:
+    def run_check() -> bool:
+        each = next(each for each in storage.cluster._replicas.connections.values() if each.replica.connected)
+        mock_call = SimpleNamespace(transfer_progress=lambda: (0, 0), is_send_stalled=lambda: is_stalled)
+        mock_call.is_writable, each._grpc_call = False, mock_call
+        for seconds in (0.0, 1.0):
+            each.check(each._loop.time() + seconds)
+            each._on_batch(pb.EventBatch())
+        each._grpc_call = None
+        return bool(each.replica.suspect)
+
+    assert run_in_loop(run_check) is suspect
+
+
+@pytest.mark.parametrize(("stall", "suspect"), [(0.0, True), (30.0, False)])
+def test_the_clients_own_stall_is_not_silence(storage: Any, stall: float, suspect: bool) -> None:
+    replicas = storage.cluster._replicas
+
+    def run_check() -> bool:
+        each, now = (
+            next(each for each in replicas.connections.values() if each.replica.connected),
+            replicas._loop.time(),
+        )
+        each._probe_sent, replicas._checked_at = now - 30, now - 0.5 - stall
+        replicas._checker.cancel()
+        replicas._check()
+        return bool(each.replica.suspect)
+
+    assert run_in_loop(run_check) is suspect
+
+
 def test_blocked_direct_stream_triggers_a_probe(cluster: Any, storage: Any) -> None:
     """The probe lets the session, which may be idle, detect that the connections are dead."""
 

@@ -14,9 +14,10 @@ import pytest
 import ZODB.POSException as E
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.loop import Waiter
+from raftstorage.client.cluster.multipart import CancelRequest, MultipartCall
 from raftstorage.client.cluster.runner import FlowRunner
-from raftstorage.client.cluster.session import CancelRequest, MultipartCall, dial
 from raftstorage.client.cluster.session import Connection as RealConnection
+from raftstorage.client.cluster.session import dial
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import payload
 from raftstorage.client.routing.balancer import ReplicaTable

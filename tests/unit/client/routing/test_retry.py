@@ -94,6 +94,14 @@ def test_a_replica_that_is_50_ms_farther_serves_under_a_tenth_of_the_loads(near_
     assert 0 < served["b"] < 200
 
 
+def test_a_commit_does_not_wait_for_a_follower_once_the_leader_is_connected_again() -> None:
+    world = FlowDriver("b", "c")
+    assert world.start(world.lead()).address == "b"
+    assert world.tell(Signal.TOPOLOGY_CHANGED) is None
+    world.table.replicas["a"].connected = True
+    assert world.tell(Signal.TOPOLOGY_CHANGED).address == "a"
+
+
 def test_a_small_weight_is_not_exceeded() -> None:
     table = FlowDriver("a", "b").table
     table.update_placement(table.replicas["a"], pb.Welcome(read_weight=1))

@@ -1,0 +1,82 @@
+"""The choice of relays, the schedule of searches, and what keeps a relayed session from being replaced."""
+
+from __future__ import annotations
+
+import pytest
+from raftstorage.client.routing.relays import SearchSchedule, SessionHolds, list_routes
+from raftstorage.client.routing.retry import Call
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.support.flows import FlowDriver
+
+
+@pytest.mark.parametrize(
+    ("state", "relays"),
+    [
+        ({}, "bc"),
+        ({"suspect": True}, "cb"),
+        ({"connected": False}, "c"),
+        ({"can_relay": False}, "c"),  # an older node, or --no-relay
+        ({"relay": "c"}, "c"),
+    ],
+)
+def test_only_directly_connected_nodes_that_offer_it_relay(state, relays):
+    table = FlowDriver("b", "c").table
+    table.members = {1: "a", 2: "b", 3: "c"}
+    table.replicas["b"].can_relay = table.replicas["c"].can_relay = True
+    for name, value in state.items():
+        setattr(table.replicas["b"], name, value)
+    assert list_routes(table, table.replicas["a"]) == [(relay, 1, "a") for relay in relays]
+    del table.members[1]
+    assert list_routes(table, table.replicas["a"]) == []
+
+
+@pytest.mark.parametrize(("is_urgent", "count"), [(True, 119), (False, 7)])
+def test_searches_back_off_unless_the_replica_is_needed(is_urgent, count):
+    schedule, searches = SearchSchedule(), 0
+    for now in range(120):
+        if schedule.is_due(now, is_urgent=is_urgent):
+            searches += 1
+            schedule.record_search(now)
+    assert searches == count
+
+
+def test_a_leader_that_has_stepped_down_counts_as_unreachable():
+    table = FlowDriver().table
+    table.update_leader(pb.Leader(term=1), sender_id=2)
+    assert table.can_reach_leader()
+    table.update_leader(pb.Leader(term=1), sender_id=1)
+    assert not table.can_reach_leader()
+    table.update_leader(pb.Leader(term=2, node_id=1, address="a"), sender_id=1)
+    assert table.can_reach_leader()
+
+
+OK, BUSY = pb.Event(), pb.Event(failure=pb.Failure(reason=pb.BUSY))
+VOTE, FINISH = Call("vote", pb.Vote(transaction_id=b"t")), Call("finish", pb.Finish(transaction_id=b"t"))
+RESERVE = Call("reserve", pb.Reserve(id=b"r", hold_ms=2000, wait_ms=5000))
+CHUNK, HOLD = Call("blob_chunk", pb.BlobChunk()), Call("hold_writers", pb.HoldWriters())
+
+
+@pytest.mark.parametrize(
+    ("exchanges", "held_seconds"),
+    [
+        ([(VOTE, OK)], 30),
+        ([(VOTE, BUSY)], 0),
+        ([(VOTE, pb.Event(vote={"conflicts": [{}]}))], 0),
+        ([(VOTE, OK), (FINISH, OK)], 0),
+        ([(VOTE, OK), (FINISH, BUSY)], 30),
+        ([(VOTE, OK), (Call("abort", pb.Abort(transaction_id=b"other")), OK)], 30),
+        ([(RESERVE, OK)], 7),
+        ([(RESERVE, pb.Event(reserved={"last_tid": b"1"}))], 2),
+        ([(RESERVE, OK), (Call("release", pb.Release(id=b"r")), OK)], 0),
+        ([(CHUNK, OK)], 30),
+        ([(CHUNK, OK), (FINISH, OK)], 0),
+        ([(HOLD, OK), (FINISH, OK)], None),
+        ([(HOLD, OK), (Call("hold_writers", pb.HoldWriters(release=True)), OK)], 0),
+    ],
+)
+def test_a_session_holds_what_the_node_granted_until_it_ends_or_expires(exchanges, held_seconds):
+    holds = SessionHolds(lease_seconds=30)
+    for call, response in exchanges:
+        holds.record(call, response, now=0)
+    assert next((now for now in range(100) if holds.is_empty(now)), None) == held_seconds
