@@ -36,8 +36,8 @@ def record_use() -> None:
     _last_use[key] = time.monotonic()
 
 
-def _forget(key: ref[threading.Thread]) -> None:
-    _last_use.pop(key, None)
+def _forget(key: ref[threading.Thread], last_use: dict[ref[threading.Thread], float] = _last_use) -> None:
+    last_use.pop(key, None)  # at exit, the module's variables may already be gone
 
 
 def _list_pool() -> set[threading.Thread]:

@@ -97,8 +97,11 @@ def serve_from(storage: Any) -> Iterator[ZODB.DB]:
             wrapper._db = previous
 
 
-def request(url: str, body: object = None, method: str = "POST") -> bytes:
-    """Get a page anonymously, or send `body` to the REST API as the administrator. Return the response's body."""
+def request(url: str, body: object = None, method: str = "POST", application: Any = None) -> bytes:
+    """Get a page anonymously, or send `body` to the REST API as the administrator. Return the response's body.
+
+    `application` is a WSGI application that wraps Zope's publisher.
+    """
     from ZPublisher.WSGIPublisher import publish_module
 
     path, _, query = url.partition("?")
@@ -123,7 +126,7 @@ def request(url: str, body: object = None, method: str = "POST") -> bytes:
             "HTTP_AUTHORIZATION": f"Basic {base64.b64encode(b'admin:admin').decode()}",
         }
     statuses: list[str] = []
-    page = b"".join(publish_module(environ, lambda status, _headers: statuses.append(status)))
+    page = b"".join((application or publish_module)(environ, lambda status, _headers: statuses.append(status)))
     if not statuses[0].startswith("2"):
         raise RuntimeError(f"{url} failed with {statuses[0]}: {page[-1500:]!r}")
     return page

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
+import ZODB
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage
+from raftstorage.client import open as open_ours
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.cluster.loop import run_in_loop
@@ -273,6 +275,47 @@ def test_restored_state_may_predate_the_timeline_id(theirs: str, followed: bool)
         while not (replicas.table.connected() or replicas.refused):
             await updates.get()
         assert (bool(replicas.table.connected()), feed.accepted_epoch) == (followed, int(followed))
+        await asyncio.gather(*replicas.stop())
+
+    asyncio.run(asyncio.wait_for(run(), 20.0))
+
+
+@pytest.mark.parametrize(("common", "stale"), [(12, [13, 20]), (0, [5, 12, 13, 20])])
+def test_snapshots_after_the_common_tid_are_stale_even_after_another_rollback(feed, common, stale) -> None:
+    queue, _ = feed
+    queue.accept(tid_of(20), [OID])
+    for resumed_at, survived in (30, common), (40, 30):
+        queue.record_rollback(tid_of(resumed_at), tid_of(survived))
+        queue.last_transaction()
+        assert [each for each in (5, 12, 13, 20, resumed_at) if queue.is_stale(tid_of(each))] == stale
+
+
+@pytest.mark.parametrize("open_database", [ZODB.DB, open_ours])
+def test_an_old_snapshot_is_stale_although_its_tid_was_reused(cluster: FakeCluster, open_database) -> None:
+    with closing(open_database(storage := ClientStorage(cluster.addresses))) as db:
+        with pytest.raises(ReadConflictError, match="rolled back"), db.transaction() as connection:
+            connection.root()["n"] = 1
+            vars(storage._committer.thread_state).clear()  # as in a transaction without `begin`
+            tid = storage.lastTransaction()
+            run_in_loop(lambda: storage.cluster.invalidations.record_rollback(tid, tid_of(0)))
+            storage.lastTransaction()
+        with db.transaction() as connection:
+            connection.root()["n"] = 2
+
+
+@pytest.mark.parametrize(("common", "epoch"), [(b"", 1), (tid_of(20), 0)], ids=["older node", "proven"])
+def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, epoch: int) -> None:
+    async def run() -> None:
+        feed = InvalidationQueue()
+        replicas = client_of({"a:1": (stream := FakeNodeStream(1))}, feed)
+        replicas.resume(tid_of(20), "")
+        replicas.cluster_id = "id"
+        replicas.start()
+        await stream.requests.get()
+        welcome = pb.Welcome(protocol_version=1, cluster_id="id", last_tid=tid_of(30), packed=tid_of(30))
+        welcome.common_tid = common
+        replicas.on_connected(replicas.connections["a:1"], welcome)
+        assert (feed.accepted_epoch, feed.is_stale(tid_of(20))) == (epoch, bool(epoch))
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))

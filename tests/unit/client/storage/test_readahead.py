@@ -6,6 +6,8 @@ import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,6 +27,8 @@ from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.node.service.validation import MAX_LOAD_MANY_OIDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
+
+from tests.support.in_process import Nodes
 
 VALUES = 300
 
@@ -511,3 +515,23 @@ def test_siblings_that_the_cache_rejects_stop_being_fetched(filled, open_db, mon
     assert numbers(connection.root()["list"]) == list(range(VALUES))
     connection.close()
     assert 0 < len(fetched) < 2 * VALUES
+
+
+@pytest.mark.parametrize(("cache_size", "expected"), [(64 << 20, range(300, 301)), (1 << 20, range(50, 110))])
+def test_prefetch_fetches_all_that_fits_and_skips_unsaved_objects(
+    tmp_path: Path, wait_for: Callable[..., Any], cache_size: int, expected: range
+) -> None:
+    """A node's response has at most about a MiB."""
+    with closing(Nodes(tmp_path, count=1)) as nodes:
+        with closing(ZODB.DB(ClientStorage(nodes.addresses))) as db, db.transaction() as connection:
+            connection.root()["pages"] = [PersistentList([bytes([n % 256]) * 10_000]) for n in range(300)]
+        storage = ClientStorage(nodes.addresses, cache_size=cache_size, read_ahead=0)
+        with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
+            pages = connection.root()["pages"]
+            connection.prefetch([PersistentList(), *pages])
+            wait_for(lambda: storage._loader.read_ahead.stats().brought, "the end of the prefetch")
+            assert (
+                sum(storage.cache.has(each._p_oid, next_tid(storage.lastTransaction())) for each in pages)
+                in expected
+            )
+            assert storage._loader.read_ahead.stats().brought * 10_000 < 2 * cache_size

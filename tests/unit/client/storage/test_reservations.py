@@ -6,6 +6,7 @@ Reservations last ten minutes here, so that only a release can end them.
 import asyncio
 import contextlib
 import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -18,6 +19,7 @@ from raftstorage.client import ClientStorage, open_async
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.index_state import INDEX_MODULE
+from raftstorage.client.storage import waiting_threads
 from raftstorage.client.storage.tpc import SELF_RESOLVING_MODULES
 from raftstorage.ops.admin.status import as_json, query_cluster
 from zc.zlibstorage import ZlibStorage
@@ -338,3 +340,103 @@ def test_no_transaction_needs_a_third_attempt(tmp_path, site, api, is_embedded):
         each.result()
     with db.transaction() as connection:
         assert connection.root()["a"]["n"] == 120
+
+
+@both_apis
+def test_attempt_that_outlasts_the_hold_is_refused(site, api):
+    db, manager = site.open(api), transaction.TransactionManager()
+    connection = connect(db, manager)
+    manager.begin()
+    db.storage._committer.thread_state.began_at -= 601
+    connection.root()["a"]["n"] += 1
+    site.in_thread(increment, db).result()
+    with pytest.raises(ConflictError):
+        manager.commit()
+    manager.begin()
+    assert site.events == {"refused": 1}
+    site.in_thread(increment, db).result()
+
+
+@both_apis
+@pytest.mark.parametrize("consistency", ["snapshot", "latest"])
+@pytest.mark.parametrize("opens_late", [False, True])
+def test_retry_waits_before_its_snapshot_of_a_database_that_it_only_reads(site, api, consistency, opens_late):
+    def report():
+        manager = transaction.TransactionManager()
+        reading, writing = connect(main, manager), connect(mounted, manager)
+        writing.root()["a"]["n"] += 1
+        site.in_thread(increment, overriding).result()
+        with pytest.raises(ConflictError):
+            manager.commit()
+        manager.abort()
+        if opens_late:
+            writing.close()
+        has_lost.set(), is_held.wait()
+        manager.begin()
+        first = reading.root()["b"]["n"]
+        return first, (connect(mounted, manager) if opens_late else writing).root()["b"]["n"]
+
+    locations, has_lost, is_held = [site.create(), site.create()], threading.Event(), threading.Event()
+    main, mounted = (site.open(api, each, consistency=consistency) for each in locations)
+    their_main, their_mounted = (site.open(api, each, consistency="latest") for each in locations)
+    overriding = site.open(api, locations[1], consistency="latest", reservations=False)
+    retry = site.in_thread(report)
+    has_lost.wait()
+    manager, connection = begin_retry(their_mounted)
+    is_held.set()
+    site.expect_reservations(2)
+    for each in connection, connect(their_main, manager):
+        each.root()["b"]["n"] += 1
+    manager.commit()
+    assert retry.result() == (1, 1)
+
+
+def test_retry_does_not_wait_after_it_has_read_another_kind_of_storage(site):
+    db, manager = site.open("zodb"), transaction.TransactionManager()
+    lose(db, manager, connection := connect(db, manager))
+    connection.close()
+    with contextlib.closing(ZODB.DB(None)) as other:
+        _reading = other.open(manager)
+        manager.begin()
+        connect(db, manager)
+        assert not site.events
+
+
+@pytest.fixture
+def stalls_at_once(monkeypatch):
+    """Every holder counts as slow, and only the threads that use a storage from now on count as the pool."""
+    monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 0.001)
+    monkeypatch.setattr(waiting_threads, "RECENT_USE_SECONDS", 600)
+    return waiting_threads._last_use.clear
+
+
+@both_apis
+def test_one_of_several_waiting_threads_overrides_a_slow_holder(site, api, stalls_at_once):
+    def is_free():
+        with db.transaction() as connection:
+            return connection.root()["a"]["n"]
+
+    db = site.open(api)
+    manager, _connection = begin_retry(db)
+    stalls_at_once()
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
+        other.submit(is_free).result()
+        first = one.submit(increment, db)
+        site.expect_reservations(2)
+        other.submit(increment, db).result()  # the latest arrival stops waiting
+        assert other.submit(is_free).result() == 2
+        assert not first.done()
+        manager.abort()
+        assert isinstance(first.exception(), ConflictError)
+    assert site.events == {"granted": 2}
+
+
+def test_the_only_thread_keeps_waiting_for_a_slow_holder(site, stalls_at_once):
+    db = site.open("zodb")
+    manager, _connection = begin_retry(db)
+    stalls_at_once()
+    rival = site.in_thread(increment, db)
+    site.expect_reservations(2)
+    manager.abort()
+    rival.result()
+    assert site.events == {"granted": 2}

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import threading
+from contextlib import closing
 from typing import Any
+from unittest import mock
 
 import pytest
+import transaction
+import ZODB
 import ZODB.POSException as E
 from prometheus_client import CollectorRegistry
 from raftstorage import client as rc
@@ -238,3 +242,23 @@ def test_smallest_limit_of_all_nodes_applies(cluster: Any, storage: Any, wait_fo
     storage.tpc_abort(transaction)
     cluster.stop(2)
     limit(5000)
+
+
+@pytest.mark.parametrize("fate", ["closed", "database closed", "undeliverable invalidation"])
+def test_a_commit_does_not_raise_because_of_another_storage(cluster, wait_for, fate) -> None:
+    """After a commit, ZODB polls the storages of all open connections of the transaction manager."""
+    manager = transaction.TransactionManager()
+    with closing(ZODB.DB(None)) as db, closing(ZODB.DB(storage := ClientStorage(cluster.addresses))) as other:
+        idle, connection = other.open(manager), db.open(manager)
+        if fate == "undeliverable invalidation":
+            storage.cluster.invalidations.sink = mock.Mock(side_effect=MemoryError)
+            cluster.commit_elsewhere(b"\0" * 7 + b"\1")
+            wait_for(lambda: storage.cluster.invalidations._error, "the delivery to fail for good")
+        else:
+            (storage if fate == "closed" else other).close()
+        connection.root()["saved"] = True
+        manager.commit()
+        if idle.opened:
+            idle.close()
+        with db.transaction() as again:
+            assert again.root()["saved"]

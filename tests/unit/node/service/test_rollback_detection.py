@@ -4,13 +4,17 @@ back.
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from unittest import mock
 
 import grpc
 import pytest
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Epoch, Position
 
 from tests.unit.node.service.harness import World, oid, run, world
 
@@ -104,3 +108,25 @@ async def test_a_client_of_another_timeline_is_rejected_with_both_ids() -> None:
         assert failure.reason == pb.WRONG_CLUSTER
         assert "b" * 32 in failure.message
         assert "c" * 32 in failure.message
+
+
+@pytest.mark.parametrize(
+    ("seen", "epoch", "packed", "is_rolled_back", "common"),
+    [
+        (15, b"first", 40, False, 15),
+        (20, b"", 40, False, 20),
+        (15, b"", 40, False, None),
+        (25, b"first", 40, True, 20),
+        (25, b"first", 0, True, 20),  # the second epoch has reused the tid
+        (25, b"discarded", 40, True, None),
+        (50, b"second", 40, True, 40),
+    ],
+)
+def test_the_epoch_history_decides_after_a_pack(seen, epoch, packed, is_rolled_back, common) -> None:
+    epochs = Epoch(b"first", oid(10), 0), Epoch(b"second", oid(20), 0)
+    mock_driver = mock.AsyncMock()
+    mock_driver.engine = engine = mock.Mock(last_tid=oid(40), packed_tid=oid(packed))
+    engine.epochs.position = Position(oid(40), 0, epochs)
+    detector, state = RollbackDetector(mock_driver), SeenState(oid(seen), epoch, oid(seen))
+    assert asyncio.run(detector.was_rolled_back(mock.Mock(), state)) == is_rolled_back
+    assert detector.find_common_tid(state) == (b"" if common is None else oid(common))

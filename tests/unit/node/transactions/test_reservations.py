@@ -275,3 +275,27 @@ def test_overlapping_reservations_need_no_more_memory_than_unrelated_ones():
             tracemalloc.stop()
 
     assert measure("a" * 128) < 1.2 * measure(map(chr, range(128)))
+
+
+@pytest.mark.parametrize(("attempt_ms", "state"), [(0, "granted"), (9_999, "granted"), (10_000, "BUSY")])
+def test_attempt_that_outlasts_the_longest_hold_is_refused(attempt_ms, state):
+    assert Leader().reserve("a", attempt_ms=attempt_ms).state == state
+
+
+def test_stall_is_reported_only_behind_one_slow_holder():
+    leader = Leader()
+    first, second = leader.reserve("a"), leader.reserve("a")
+    direct, indirect = leader.reserve("ab", stall_ms=800), leader.reserve("b", stall_ms=800)
+    patient = leader.reserve("a")
+    leader.now = 0.7
+    leader.release(first)
+    leader.queue.tick(1.4)
+    assert (second.state, direct.events, indirect.events) == ("granted", [], [])
+    leader.now = 1.6
+    leader.queue.tick(leader.now)
+    assert [each.events[0].reserved.is_stalled for each in (direct, indirect)] == [True, True]
+    assert leader.reserve("a", stall_ms=800).events[0].reserved.is_stalled
+    again = leader.reserve("ab", id=direct.request.id, stall_ms=800)
+    assert again.state == "waiting"
+    leader.release(second)
+    assert (again.state, again.ticket, patient.state) == ("granted", direct.ticket, "waiting")

@@ -1,0 +1,148 @@
+"""The middleware makes contended requests reserve before their first attempt, at a real node."""
+
+import contextlib
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
+from raftstorage.client.cluster.catalog import Catalog
+from ZODB.POSException import ConflictError
+
+from tests.support.in_process import Nodes
+
+_names = (f"db{number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with contextlib.closing(Nodes(tmp_path_factory.mktemp("node"), count=1, max_reservation_ms=600_000)) as nodes:
+        nodes.wait_for_features()
+        yield nodes
+
+
+class Site:
+    """An application that retries as Zope does, behind the middleware."""
+
+    def __init__(self, nodes, db, rival):
+        self._nodes, self.db, self._rival = nodes, db, rival
+        self.middleware = ReservationMiddleware(self._publish)
+        self.before_retry = lambda: None
+        with db.transaction() as connection:
+            connection.root().update({key: PersistentMapping(n=0) for key in "abc"})
+
+    def _publish(self, environ, start_response):
+        for attempt in range(environ["attempts"]):
+            with contextlib.suppress(ConflictError):
+                with self.db.transaction() as connection:
+                    environ["reserved"].append(self.count_granted() > environ["granted"])
+                    environ["granted"] = self.count_granted()
+                    for key in environ["writes"]:
+                        connection.root()[key]["n"] += 1
+                    if attempt < environ["conflicts"]:
+                        with ThreadPoolExecutor(1) as pool:
+                            pool.submit(self._interfere, environ["writes"][0]).result()
+                break
+            self.before_retry()
+        return []
+
+    def _interfere(self, key):
+        with self._rival.transaction() as connection:
+            connection.root()[key]["n"] += 1
+
+    def count_granted(self):
+        return self._nodes.nodes[1].metrics.reservations["granted"]
+
+    def count_held(self):
+        registry = self._nodes.nodes[1].metrics.registry
+        return registry.get_sample_value("raftstorage_node_queue_items", {"queue": "reservations"})
+
+    def request(self, method="POST", path="/folder/@@edit", writes="a", conflicts=0, attempts=4):
+        """Return for each attempt whether it had a reservation. The first `conflicts` attempts lose."""
+        environ = {"REQUEST_METHOD": method, "PATH_INFO": path, "reserved": [], "granted": self.count_granted()}
+        self.middleware(environ | {"writes": writes, "conflicts": conflicts, "attempts": attempts}, None)
+        return environ["reserved"]
+
+
+@pytest.fixture
+def site(nodes, wait_for, monkeypatch):
+    monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
+    monkeypatch.setattr(wsgi, "CONTENTION_SECONDS", 600)
+    Catalog([nodes.addresses]).create([name := next(_names)])
+    location = f"{nodes.addresses}/{name}"
+    with (
+        contextlib.closing(ZODB.DB(ClientStorage(location, consistency="latest"))) as db,
+        contextlib.closing(ZODB.DB(ClientStorage(location, consistency="latest", reservations=False))) as rival,
+    ):
+        yield (site := Site(nodes, db, rival))
+        wait_for(lambda: site.count_held() == 0, "the release of all reservations")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "is_reserved"),
+    [
+        ("POST", "/other/@@edit", True),
+        ("POST", "/other/@@edit/widget", True),
+        ("POST", "/folder/@@sharing", False),
+        ("POST", "/folder", False),
+        ("PATCH", "/folder/@@edit", False),
+        ("GET", "/folder/@@edit", False),
+    ],
+)
+def test_only_requests_of_a_contended_kind_reserve(site, method, path, is_reserved):
+    assert site.request() == [False]
+    assert site.request(conflicts=1) == [False, True]
+    assert site.request(method, path) == [is_reserved]
+
+
+def test_a_get_reserves_only_for_its_retries(site):
+    assert [site.request("GET", conflicts=1) for _ in range(2)] == [[False, True]] * 2
+
+
+@pytest.mark.parametrize("writes", ["", "c"], ids=["nothing", "other objects"])
+def test_a_kind_is_forgotten_once_it_does_not_write_the_objects(site, writes):
+    site.request(writes="ab", conflicts=1)
+    assert site.request(writes="ac") == [True]
+    assert site.request(writes=writes) == [True]
+    assert site.request(writes="a") == [False]
+
+
+@pytest.mark.parametrize("has_queued", [False, True])
+def test_only_conflicts_and_queueing_prolong_the_contention(site, monkeypatch, has_queued):
+    site.request(conflicts=1)
+    monkeypatch.setattr(wsgi, "MIN_QUEUED_SECONDS", 0 if has_queued else 600)
+    monkeypatch.setattr(wsgi, "CONTENTION_SECONDS", -1)  # a renewal is visible as an immediate expiry
+    assert [site.request(), site.request()] == [[True], [not has_queued]]
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_a_failed_request_leaves_nothing_for_the_next(site, method):
+    assert site.request(method, conflicts=2, attempts=2) == [False, True]
+    assert site.request("GET") == [False]
+
+
+def test_a_request_without_a_transaction_leaves_nothing_for_the_next(site):
+    site.request(conflicts=1)
+    assert site.request(attempts=0) == []
+    assert site.request("GET") == [False]
+
+
+def test_nothing_is_held_between_attempts(site, wait_for):
+    site.request(conflicts=1)
+    site.before_retry = lambda: wait_for(lambda: site.count_held() == 0, "the release before the retry")
+    assert site.request(conflicts=1) == [True, True]
+
+
+def test_memory_is_bounded(site, monkeypatch):
+    monkeypatch.setattr(wsgi, "MAX_KINDS", 3)
+    for number in range(5):
+        site.request(path=f"/@@{number}{'x' * 10_000}", conflicts=1)
+        site.request(path=f"/@@never-contended-{number}")
+    assert [len(view) for _, view in site.middleware._table._kinds] == [wsgi.MAX_VIEW_CHARS] * 3
+
+
+def test_the_filter_refuses_options():
+    with pytest.raises(ValueError, match="no options: remove seconds"):
+        wsgi.make_filter(print, {}, seconds="5")
