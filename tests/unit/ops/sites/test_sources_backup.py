@@ -87,7 +87,7 @@ def test_a_bucket_with_blobs_and_a_pack(
     with open_database(f"embedded:{tmp_path}/here", blob_dir=str(tmp_path / "others")) as db:
         with db.connect().root()["blob"]["value"].open() as file:
             assert file.read() == b"blob"
-        with pytest.raises(ReadOnlyError, match=f"replicates from backup:{bucket}"):
+        with pytest.raises(ReadOnlyError, match="replicates from a backup and"):
             db.run(lambda connection: connection.root().clear())
 
 
