@@ -21,11 +21,12 @@ from raftstorage.node.raft.types import Role
 from raftstorage.node.service.admin import AdminService, StatusSources
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import StatusReply, StatusRequest
+from raftstorage.proto.tids import tid_to_seconds
 
 from tests.simulation.client import Refused
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.faults import Fault
-from tests.simulation.node import SimNode
+from tests.simulation.node import EPOCH, SimNode
 from tests.simulation.workload import Workload
 from tests.simulation.world import Violation, World
 
@@ -57,12 +58,16 @@ class Outage:
         commits: Whether a majority still works, so that commits must succeed.
         has_spare: Whether the leader must report a spare voter. None allows either.
         leader_stays: Whether the term must stay the same (True), or another node must lead (False).
+        has_links: Whether the nodes use production links, which also carry their time.
+        keeps_links: Whether no link may be replaced.
     """
 
     faults: Callable[[Roles], Sequence[Fault]]
     commits: bool = True
     has_spare: bool | None = None
     leader_stays: bool | None = None
+    has_links: bool = False
+    keeps_links: bool = False
 
 
 def lasting(kind: str, nodes: tuple[int, ...], number: float = 0.0) -> Fault:
@@ -76,6 +81,15 @@ def hung(nodes: tuple[int, ...]) -> Fault:
 def slow(nodes: tuple[int, ...], seconds: float) -> list[Fault]:
     """Return a slow disk. Simulated logs are so short that the node would otherwise need snapshots."""
     return [lasting("throttle the disk of", nodes, seconds), lasting("do not cut the log of", ())]
+
+
+def wrong_clock(nodes: Callable[[Roles], tuple[int, ...]], seconds: float) -> Outage:
+    return Outage(
+        lambda of: [lasting("set the clock of", nodes(of), seconds)],
+        leader_stays=True,
+        has_links=True,
+        keeps_links=True,
+    )
 
 
 OUTAGES: dict[str, Outage] = {
@@ -103,6 +117,25 @@ OUTAGES: dict[str, Outage] = {
         lambda of: [lasting("cut off from clients", of.leader + of.majority[1:])], leader_stays=True
     ),
     "bridge": Outage(lambda of: [lasting("bridge", of.minority[:1])]),
+    "all links stalled": Outage(lambda of: [lasting("stall the links of", ())], has_spare=True, has_links=True),
+    "idle links stalled, leader frozen": Outage(
+        lambda of: [lasting("stall the links of", of.majority), lasting("pause", of.leader)], has_links=True
+    ),
+    "frozen minority, with links": Outage(
+        lambda of: [lasting("pause", of.minority)], leader_stays=True, has_links=True, keeps_links=True
+    ),
+    "leader loses large packets": Outage(
+        lambda of: [lasting("limit the packets of", of.leader, 1400)], leader_stays=False, has_links=True
+    ),
+    "minority loses large packets": Outage(
+        lambda of: [lasting("limit the packets of", of.minority, 1400)],
+        has_spare=False,
+        leader_stays=True,
+        has_links=True,
+    ),
+    "leader's clock ahead": wrong_clock(lambda of: of.leader, 3e8),
+    "leader's clock behind": wrong_clock(lambda of: of.leader, -18_000),
+    "minority's clocks ahead": wrong_clock(lambda of: of.minority, 7200),
 }
 
 
@@ -147,6 +180,7 @@ class OutageCheck:
         if outage.commits:
             self._check_health(commits=True)
             self._check_leader(outage, leader, term)
+            self._check_links(outage)
         world.run(began + OUTAGE_SECONDS)
         self._await_commits("the fault ended")
         await_health(world, self._nodes.values(), ("healthy",), FORGET_SECONDS)
@@ -169,6 +203,13 @@ class OutageCheck:
         self._world.run(since + RULE_SECONDS, lambda: min(self._committed_at.values()) >= since)
         if late := [name for name, at in self._committed_at.items() if at < since]:
             raise Violation(f"{late[0]} has not committed within {RULE_SECONDS:.0f} s after {event}")
+
+    def _check_links(self, outage: Outage) -> None:
+        if outage.keeps_links and any(node.links and node.links.replaced for node in self._nodes.values()):
+            raise Violation("a link was replaced, although a new connection could not help")
+        error = tid_to_seconds(self._find_leader().engine.last_tid) - EPOCH - self._world.now
+        if abs(error) > RULE_SECONDS:
+            raise Violation(f"the latest tid is off by {error:.0f} s")
 
     def _find_leader(self) -> SimNode:
         leaders = [node for node in self._nodes.values() if _responds(node) and node.driver.is_ready_leader]

@@ -67,6 +67,12 @@ class FaultInjector:
             case "set the clock of":
                 for node in nodes:
                     node.clock_offset += fault.number
+            case "stall the links of":  # new connections work
+                self._network.stalled_at |= {node.name: self._world.now for node in nodes}
+            case "limit the packets of":
+                for node in nodes:
+                    self._network.max_packet_bytes[node.name] = int(fault.number)
+                    self._world.after(fault.seconds, partial(self._network.max_packet_bytes.pop, node.name, 0))
             case "slow the ticks of":  # a deposed leader then takes longer to step down
                 for node in (each for each in nodes if each.up):
                     set_tick = partial(setattr, node.driver, "_tick_seconds")

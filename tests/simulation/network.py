@@ -69,6 +69,10 @@ class Network:
         self.conditions = NetworkConditions()
         self.cuts: set[tuple[str, str]] = set()  # (from, to): "n1", "c2"
         self.snapshot_seconds: dict[str, float] = {}  # approximate seconds per snapshot piece, by receiving node
+        #: Whether the nodes use `links.py` instead of datagrams. The next two faults apply only to links.
+        self.has_links = False
+        self.stalled_at: dict[str, float] = {}  # by node: its connections up to this time carry nothing more
+        self.max_packet_bytes: dict[str, int] = {}  # by node
         self._pipes: list[_Pipe] = []
 
     def delay(self) -> float:

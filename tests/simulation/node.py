@@ -49,6 +49,7 @@ from tests.simulation.blob_files import SimBlobFiles
 from tests.simulation.delivery_invariants import DeliveryMonitor
 from tests.simulation.disk import AMPLE_BYTES, LOG, SEGMENT_BYTES, SimFiles
 from tests.simulation.invariants import InvariantChecker
+from tests.simulation.links import SimLinks
 from tests.simulation.log_writer import SimWriter
 from tests.simulation.model_disk import ModelDisk
 from tests.simulation.network import Network
@@ -131,6 +132,7 @@ class SimNode:
         self.is_corrupt = False  # whether a bit on its disk was flipped
         self._is_copy = False  # set from a restore until the next start
         self.clock_offset = 0.0
+        self.links: SimLinks | None = None
         self.disk_seconds = DISK_SECONDS
         self.disk_hangs_until = 0.0  # no write or sync completes before this time
         self.bounds = AdmissionLimits()
@@ -266,6 +268,7 @@ class SimNode:
         SlowLeaderWatcher(
             self.driver, lambda node: self._is_connected(node) and self._peers[node].has_room, lambda: False
         )
+        self.links = SimLinks(self, self._wall_clock) if self.network.has_links else None
         self.service = self._new_service(disk)
         self.driver.on_applied.append(self._on_applied)
         self.driver.on_role.append(self._on_role_change)
@@ -296,7 +299,7 @@ class SimNode:
             self._identity,
             LIMITS,
             metrics(),
-            clock=self._wall_clock,
+            clock=self._wall_clock if self.links is None else self.links.clock.now,
             bounds=self.bounds,
             room=disk.level_for_writes,
             level=lambda: self.level,
@@ -440,7 +443,10 @@ class SimNode:
         if message.entries and _is_fragment(message.entries[-1].data):
             self.crash_point("within a run of fragments")
         self._checker.on_send(message)
-        self.network.send(message, self.disk.level is SpaceLevel.AMPLE)
+        if self.links is None:
+            self.network.send(message, self.disk.level is SpaceLevel.AMPLE)
+        else:
+            self.links.send(message)
         self.crash_point("after send")
 
     def recover_disk(self) -> None:
@@ -484,6 +490,8 @@ class SimNode:
 
     def _is_connected(self, node: int) -> bool:
         """Return whether a message from the peer has arrived recently."""
+        if self.links is not None:
+            return self.links.is_connected(node) and node in self._peers
         return node in self._peers and self.world.now - self._peers[node].last_seen < PEER_TIMEOUT_SECONDS
 
     def is_peer_reachable(self, node: int) -> bool:

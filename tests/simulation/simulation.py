@@ -215,6 +215,7 @@ class Simulation:
         self.plan = plan
         self.world = World(plan.seed, trace)
         self.network = Network(self.world)
+        self.network.has_links = bool(plan.outage) and OUTAGES[plan.outage].has_links
         self.checker = InvariantChecker(self.world, range(1, plan.nodes + 1))
         ids = range(1, plan.nodes + 1)
         members = {node: f"n{node}:1" for node in ids}

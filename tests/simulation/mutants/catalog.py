@@ -39,6 +39,7 @@ from tests.simulation.mutants import (
     disk_space,
     invalidations,
     joint,
+    links,
     membership,
     packs,
     parts,
@@ -318,6 +319,7 @@ MUTANTS: list[Mutant] = [
     *witnesses.WITNESS_MUTANTS,
     *reservations.RESERVATION_MUTANTS,
     *availability.AVAILABILITY_MUTANTS,
+    *links.LINK_MUTANTS,
 ]
 
 #: Mutants that the simulator does not catch reliably.

@@ -8,6 +8,7 @@ from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants.availability import AVAILABILITY_MUTANTS
 from tests.simulation.mutants.databases import DATABASE_MUTANTS
 from tests.simulation.mutants.joint import JOINT_MUTANTS
+from tests.simulation.mutants.links import LINK_MUTANTS
 from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
 from tests.simulation.mutants.witnesses import WITNESS_MUTANTS
@@ -59,6 +60,6 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in [*DATABASE_MUTANTS, *JOINT_MUTANTS]), (DATABASES_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in WITNESS_MUTANTS), (WITNESS_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
-    **dict.fromkeys((mutant.__name__ for mutant in AVAILABILITY_MUTANTS), (OUTAGE_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
     "expires_transaction_ids_by_log_index": (FLOOD_SCENARIO,),
 }
