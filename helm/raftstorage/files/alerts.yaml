@@ -177,6 +177,14 @@ groups:
           summary: The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstorageclockwrong
 
+      - alert: RaftStorageClocksDisagree
+        expr: raftstorage_node_clock_disputed == 1 or raftstorage_node_clock_correction_seconds != 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No majority of the voters agrees with the clock of {{ $labels.instance }}.
+          runbook: docs/operations/alerts.md#raftstorageclocksdisagree
+
       - alert: RaftStorageOverloaded
         expr: |
           sum by (namespace, job) (rate(raftstorage_node_refused_total{reason="busy"}[5m]))

@@ -251,6 +251,9 @@ tests:
       - {series: 'raftstorage_node_loop_lag_max_seconds{job="objects", instance="a"}', values: '2x40'}
       - {series: 'raftstorage_node_time_seconds{job="objects", instance="a"}', values: '0+60x40'}
       - {series: 'raftstorage_node_time_seconds{job="objects", instance="b"}', values: '-120+60x40'}
+      - {series: 'raftstorage_node_clock_correction_seconds{job="objects", instance="a"}', values: '0x40'}
+      - {series: 'raftstorage_node_clock_correction_seconds{job="objects", instance="b"}', values: '120x40'}
+      - {series: 'raftstorage_node_clock_disputed{job="objects", instance="b"}', values: '0x40'}
       - {series: 'raftstorage_node_refused_total{job="objects", instance="a", reason="busy"}', values: '0+300x40'}
       - {series: 'raftstorage_node_call_seconds_count{job="objects", instance="a", call="commit"}', values: '0+900x40'}
       - {series: 'raftstorage_node_call_seconds_bucket{job="objects", instance="a", call="commit", le="1.0"}', values: '0+100x40'}
@@ -271,6 +274,13 @@ tests:
             exp_annotations:
               summary: The event loop of node a stalls for up to 2s.
               runbook: docs/operations/alerts.md#raftstoragenodeheldup
+      - alertname: RaftStorageClocksDisagree
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, instance: b}
+            exp_annotations:
+              summary: No majority of the voters agrees with the clock of b.
+              runbook: docs/operations/alerts.md#raftstorageclocksdisagree
       - alertname: RaftStorageClockWrong
         eval_time: 30m
         exp_alerts:
