@@ -31,7 +31,7 @@ def find_filled_tid(state: EngineState) -> bytes:
 def record_commit(state: EngineState, transaction: pb.Transaction, changes: list[Change]) -> None:
     """Update the state for a transaction. Call this before the transaction changes `last_tid` or the gaps."""
     if not transaction.following and state.supports_level(FILLING_LEVEL):
-        _store(state, bool(transaction.tid), changes)
+        store_filling(state, bool(transaction.tid), changes)
 
 
 def apply_set_filling(
@@ -45,14 +45,15 @@ def apply_set_filling(
     if command.is_filling and (command.following != role.following or role.stopped):
         return ApplyResult(index, rejection="cannot copy into this database: it is a secondary or fenced site")
     if command.is_filling:
-        _store(state, True, changes)
+        store_filling(state, True, changes)
     elif command.last_tid == state.last_tid:
         _close_gap(state, changes)
-        _store(state, False, changes)
+        store_filling(state, False, changes)
     return ApplyResult(index)
 
 
-def _store(state: EngineState, is_filling: bool, changes: list[Change]) -> None:
+def store_filling(state: EngineState, is_filling: bool, changes: list[Change]) -> None:
+    """Begin or end the state. It must not begin below FILLING_LEVEL."""
     if is_filling == state.is_filling:
         return
     if is_filling and not find_filled_tid(state):

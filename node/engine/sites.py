@@ -8,6 +8,7 @@ harm.
 from __future__ import annotations
 
 from raftstorage.node.engine.epochs import Epochs
+from raftstorage.node.engine.filling import store_filling
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.pack import Packs
 from raftstorage.node.engine.schema import SITE_ROLE_KEY, seal, unseal
@@ -142,6 +143,8 @@ class Sites:
             if rejection:
                 return ApplyResult(index, rejection=rejection)
             role.tenant = self._next_tenant(command, role)
+            if kind == "open" and self._state.site_role.following:
+                store_filling(self._state, False, changes)
             if role.following != self._state.site_role.following:
                 self._epochs.end_epoch(changes)
             if has_position:
@@ -228,8 +231,12 @@ class Sites:
             return (
                 "this site has no consistent state yet: the primary site packed data before it was replicated here"
             )
-        if role.following and self._state.is_filling:
-            return "the database is being filled: an import or restore at its source has not finished"
+        # A source that is being filled refuses the fence of a switchover. Older commands leave the state set here.
+        if role.following and self._state.is_filling and not request.told:
+            return (
+                "the database is being filled: an import or restore at its source has not finished. If the source "
+                "is lost, run `raftstorage end-copy` here to keep what was replicated"
+            )
         if role.following and len(request.takeover) != 16:
             return "invalid promotion request: the takeover id is missing or malformed"
         site = "" if role.stopped or request.told else role.site

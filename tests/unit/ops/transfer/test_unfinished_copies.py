@@ -195,6 +195,16 @@ def test_one_database_does_not_block_the_forced_promotion_of_the_others(source, 
     assert not admin.get_site_role(new["copy"]).following
 
 
+def test_a_switchover_by_an_older_command_ends_the_inherited_state(source, sites):
+    interrupt(source, target := sites[0].storage(), AFTER_GAP)
+    follow(target.cluster, secondary := sites[1].storage().cluster)
+    run("end-copy", sites[0].addresses)
+    takeover = new_takeover_id()
+    admin.set_site_role(target.cluster, pb.Stand(stop=pb.Stop(takeover=takeover, site=sites[1].addresses)))
+    admin.set_site_role(secondary, pb.Stand(open=pb.Open(takeover=takeover, told=True)))
+    assert not read_fill_state(secondary).is_filling
+
+
 def test_some_database_is_being_filled_until_a_restore_of_all_is_complete(source, sites):
     site, seen = sites[0], []
 
