@@ -155,6 +155,8 @@ class Zope:
         ini = self.home / "etc" / "zope.ini"
         made, found = re.subn("(?m)^port = 8080$", "port = 0", ini.read_text())  # the system picks one
         assert found == 1, "the files that mkwsgiinstance generates have changed"
+        made, found = re.subn("(?m)^    zope$", "    egg:raftstorage#reservations\n    zope", made)
+        assert found == 1, "the files that mkwsgiinstance generates have changed"
         ini.write_text(made)
         includes = self.home / "etc" / "package-includes"
         includes.mkdir()
