@@ -262,3 +262,15 @@ def test_a_commit_does_not_raise_because_of_another_storage(cluster, wait_for, f
             idle.close()
         with db.transaction() as again:
             assert again.root()["saved"]
+
+
+@pytest.mark.parametrize("closes", ["storage", "database"])
+def test_a_commit_does_not_raise_if_it_is_closed_after_the_response(cluster, closes) -> None:
+    """The listener stands for a signal handler or another thread."""
+    db, manager = ZODB.DB(storage := ClientStorage(cluster.addresses)), transaction.TransactionManager()
+    (connection := db.open(manager)).root()["saved"] = True
+    storage.cluster.invalidations.on_change = lambda tid, oids: (storage if closes == "storage" else db).close()
+    manager.commit()
+    assert storage.cluster.is_closed and not connection._registered_objects
+    with closing(ZODB.DB(ClientStorage(cluster.addresses))) as again, again.transaction() as reader:
+        assert reader.root()["saved"]

@@ -19,7 +19,7 @@ def test_collecting_an_old_dict_does_not_erase_attributes(cluster, api, is_new):
         connection.transaction_manager.savepoint()
         if not is_new:
             del mapping
-            connection.cacheMinimize()
+            connection.cache.minimize() if api == "open" else connection.cacheMinimize()
             mapping = connection.root()["mapping"]
             mapping._p_activate()
         cycle = [vars(mapping)]
