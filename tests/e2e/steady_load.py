@@ -42,9 +42,9 @@ def read_node_counters(cluster: LocalCluster) -> Counter:
     return add_up(families, NODE_COUNTERS)
 
 
-def run_client(addresses: str, tls: str, name: int, seconds: float) -> Counter:
+def run_client(addresses: str, tls: str, blobs: str, name: int, seconds: float) -> Counter:
     registry, commits, deadline = CollectorRegistry(), 0, time.monotonic() + seconds
-    storage = ClientStorage(addresses, tls=tls, registry=registry, cache_size=1000)
+    storage = ClientStorage(addresses, tls=tls, registry=registry, cache_size=1000, blob_dir=f"{blobs}/{name}")
     with closing(ZODB.DB(storage, cache_size=1)) as db:
         while time.monotonic() < deadline:
             with db.transaction() as connection:
@@ -64,7 +64,10 @@ def main(minutes: Annotated[float, typer.Option(min=0.1, help="Duration of the l
                 connection.root()[name] = [PersistentMapping(text="") for _ in range(OBJECTS)]
         before = read_node_counters(cluster)
         with multiprocessing.get_context("spawn").Pool(CLIENTS) as pool:
-            jobs = [(cluster.addresses, tls, name, 60 * minutes) for name in range(CLIENTS)]
+            jobs = [
+                (cluster.addresses, tls, f"{cluster.directory}/blobs", name, 60 * minutes)
+                for name in range(CLIENTS)
+            ]
             events = sum(pool.starmap(run_client, jobs), Counter()) + (read_node_counters(cluster) - before)
         print(f"{events.pop('commits'):,} commits; disturbances: {dict(events) or 'none'}")
         for i in range(len(cluster)) if events else ():

@@ -343,6 +343,7 @@ class Lab(ExitStack):
         ended = time.monotonic()
         outcome.health, status = self.read_status()
         alerts = self.read_alerts("pending", "firing")
+        alerts.pop("RaftStorageNoBackup", None)  # unrelated to the fault
         outcome.alerts = {name: alerts[name] for name in sorted(alerts.keys() - self._earlier_alerts.keys())}
         self.new_terms = self.read_term() - self.term
         events = history.read_events(self.directory)

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from raftstorage.node.replica.retention import MIN_RETENTION_SECONDS
+
 from tests.e2e.hosts import history
 from tests.e2e.hosts.lab import CLIENTS, MAX_PAUSE_SECONDS, OPERATOR, PORT, SITE, Lab, Layout
 from tests.e2e.hosts.programs import METRICS_PORT
@@ -449,11 +451,12 @@ def five_firewall_forgets(lab):
     firewall_forgets(lab)
 
 
-@scenario(flags=("--log-keep-mib=1", "--snapshot-mib-per-second=4"))
+@scenario(flags=("--log-keep-mib=0", "--snapshot-mib-per-second=4"))
 def snapshot_forgotten(lab):
     """A firewall forgets all connections while a follower receives a Raft snapshot."""
     node = lab.followers[0]
     lab.signal(node, signal.SIGKILL)
+    time.sleep(MIN_RETENTION_SECONDS + 1)  # until the leader no longer retains its log for the follower
     for _ in range(3):
         lab.run_program("commit_large", "blob", 24)
     lab.start_node(node)
