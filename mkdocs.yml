@@ -40,6 +40,7 @@ nav:
   - Developer guide:
       - Objects and transactions: guide/objects.md
       - Collections: guide/collections.md
+      - Supported classes and values: guide/supported-values.md
       - Queries: guide/queries.md
       - CSV and JSON Lines: guide/data-files.md
       - History and undo: guide/history.md

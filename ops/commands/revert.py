@@ -85,6 +85,8 @@ def revert(
     it only if you trust all writers. For Zope and Plone use `undo` or `restore --in-place`. Exit status: 0 done,
     1 refused, 2 invalid arguments.
     """
+    from raftstorage.client.collections import NotUnique, StillReferred
+    from raftstorage.client.objects.index_audit import IndexMismatch
     from raftstorage.client.objects.revert import apply_plan
     from raftstorage.client.objects.revert_plan import RevertRefused, describe_shared, plan_revert
     from raftstorage.ops.inspection.revert_target import RevertTarget
@@ -119,7 +121,7 @@ def revert(
 
         try:
             report, listing = db.run(run, note=note or f"{path} as it was at {reached}")
-        except RevertRefused as error:
+        except (RevertRefused, IndexMismatch, NotUnique, StillReferred) as error:
             raise CommandError(str(error)) from None
         except KeyError as error:
             advice = (
