@@ -20,6 +20,16 @@ def is_slot(cls: type, name: str) -> bool:
     return isinstance(getattr(cls, name, None), MemberDescriptorType)
 
 
+def require_stored(cls: type, name: str) -> None:
+    """Raise ValueError if the class provides the attribute from somewhere other than `__dict__`."""
+    kind = "computed" if is_computed(cls, name) or name.startswith("_p_") else is_slot(cls, name) and "a slot"
+    if kind:
+        raise ValueError(
+            f"cannot query by {cls.__name__}.{name}: it is {kind}, and queries compare the stored attributes in "
+            "__dict__. Filter by it in a loop instead"
+        )
+
+
 def require_stored_attributes(index_set: IndexSet, member: Any, indexes: Iterable[AnyIndex]) -> None:
     """Raise TypeError if the member provides an indexed attribute from outside its `__dict__`."""
     problem = describe_unstored(member, indexes)

@@ -415,9 +415,14 @@ def is_computed(cls: type, name: str) -> bool:
     return isinstance(found, property | cached_property) or (callable(found) and not isinstance(found, type))
 
 
-def has_none_as_default(cls: type, name: str) -> bool:
-    """Return whether the class sets the attribute to None, which may override the default of a base class."""
-    return getattr(cls, name, MISSING) is None
+def find_defaults(cls: type, names: Iterable[str], state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the class defaults, including None, of the attributes `names` that a member's `state` lacks."""
+    return {
+        name: value
+        for name in names
+        if name not in state
+        and ((value := default_of(cls, name)) is not None or getattr(cls, name, MISSING) is None)
+    }
 
 
 def default_of(cls: type, name: str) -> Any:

@@ -18,7 +18,7 @@ from typing import IO, Any
 from raftstorage.client.objects.index_state import entries_of, set_entries
 
 from .index_set import IndexSet
-from .index_trees import Entries, Uniques, tree_keys
+from .index_trees import remove_key, tree_keys
 from .planner import MAX_BATCH_OBJECTS, QueryContext
 from .references import require_unreferenced
 from .unloading import ENTRIES_PER_MEMBER, Unloader
@@ -93,11 +93,7 @@ def _detach_members(index_set: IndexSet, members: Iterable[Any], unloader: Unloa
 
 def _remove_entries(index_set: IndexSet, removals: Iterable[Removal], unloader: Unloader) -> None:
     for count, (name, key, member_id) in enumerate(removals, 1):
-        tree = index_set.trees[name]
-        if isinstance(tree, Entries):
-            tree.discard(key)
-        elif not isinstance(tree, Uniques) or tree.get(key) == member_id:
-            tree.pop(key, None)
+        remove_key(index_set.trees[name], key, member_id)
         if count % (FLUSH_INTERVAL_MEMBERS * ENTRIES_PER_MEMBER) == 0:
             index_set.jar.flush()
             unloader.advance(FLUSH_INTERVAL_MEMBERS)

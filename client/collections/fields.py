@@ -9,8 +9,9 @@ from persistent import Persistent
 from raftstorage.client.objects.index_state import entries_of, state_of
 
 from ..zodb import POSException
+from .attributes import require_stored
 from .declared import EACH, SCALAR_TYPES, default_of, is_container, is_nocase
-from .planner import MAX_BATCH_OBJECTS, QueryContext, require_stored
+from .planner import MAX_BATCH_OBJECTS, QueryContext
 from .sort_keys import NONE, Key, ignore_case, references_in, sort_key
 
 

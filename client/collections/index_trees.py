@@ -119,6 +119,14 @@ def tree_keys(tree: Any, member_id: int, indexed_value: Any) -> set[Any]:
     return {(word, member_id) for word in word_weights(indexed_value, tree.tokenize)}
 
 
+def remove_key(tree: Any, key: Any, member_id: int) -> None:
+    """Remove a key of `tree_keys` if it is present. In a unique index, it may belong to another member by now."""
+    if isinstance(tree, Entries):
+        tree.discard(key)
+    elif not isinstance(tree, Uniques) or tree.get(key) == member_id:
+        tree.pop(key, None)
+
+
 def leaf_of(tree: Any, key: Any) -> Any:
     """Return the leaf of a BTree that contains `key`, or would contain it."""
     while hasattr(type(tree), "max_leaf_size"):

@@ -11,7 +11,7 @@ from raftstorage.proto.tids import Z64
 
 from .attributes import require_stored_attributes
 from .index_set import IndexSet
-from .index_trees import Entries, Uniques, as_keys, unique_key
+from .index_trees import Entries, Uniques, as_keys, remove_key, tree_keys, unique_key
 from .references import require_unreferenced
 from .tokenizer import word_weights
 from .unique import check_unique, claimed_keys
@@ -98,21 +98,9 @@ def repair_member(index_set: IndexSet, member: Any) -> None:
 
 def _remove_entries(index_set: IndexSet, member_id: int, before: IndexEntries, after: IndexEntries | None) -> None:
     for name, tree in index_set.trees.items():
-        if name not in before or (after is not None and before[name] == after.get(name)):
-            continue
-        kind = type(tree)
-        if kind is Entries:
-            for key in as_keys(before[name]):
-                tree.discard((*key, member_id))
-        elif issubclass(kind, Uniques):
-            for value in as_keys(before[name]):  # The entry may be left from an `each` index of the same name.
-                if tree.get(key := unique_key(value, member_id)) == member_id:
-                    del tree[key]
-        else:  # text index: most words survive an edit, so keep their entries
-            stay = word_weights(after.get(name, ()), tree.tokenize) if after is not None else ()
-            for word in word_weights(before[name], tree.tokenize):
-                if word not in stay:
-                    tree.pop((word, member_id), None)
+        if name in before and before[name] != (new := () if after is None else after.get(name, ())):
+            for key in tree_keys(tree, member_id, before[name]) - tree_keys(tree, member_id, new):
+                remove_key(tree, key, member_id)
 
 
 def _collect_missing_entries(

@@ -15,25 +15,14 @@ from .aggregates import Groups
 from .columns import ListedMembers, Selection
 from .composite import plan_with_composites, use_composites
 from .conditions import as_condition
-from .cursor import Cursor
+from .cursor import FIRST_BATCH_MEMBERS, Cursor
 from .deletion import delete_members
 from .fields import Field, load_columns
 from .fulltext import Ranking, parse
 from .index_set import IndexedCollection
 from .ordering import Order, SortField
 from .pages import Page, read_page
-from .planner import (
-    VERIFIED_HITS,
-    FullScan,
-    Plan,
-    PlanNode,
-    QueryContext,
-    plan_all,
-    plan_and,
-    plan_condition,
-    plan_not,
-    plan_or,
-)
+from .planner import FullScan, Plan, PlanNode, QueryContext, plan_all, plan_and, plan_condition, plan_not, plan_or
 from .search_syntax import Term
 
 Member = TypeVar("Member")
@@ -263,7 +252,7 @@ class Query(Generic[Member]):
         fields = [Field(scope, name) for name in names]
         member_ids = list(self._member_ids(scope))
         columns = load_columns(scope, fields, member_ids)
-        scope.verify_hits([number.to_bytes(8) for number in member_ids[:VERIFIED_HITS]])
+        scope.verify_hits([number.to_bytes(8) for number in member_ids[:FIRST_BATCH_MEMBERS]])
         values = [field.values(column) for field, column in zip(fields, columns, strict=True)]
         return [dict(zip(names, row, strict=True)) for row in zip(*values, strict=True)]
 

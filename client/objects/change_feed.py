@@ -27,9 +27,7 @@ from ..storage.errors import zodb_errors
 from ..storage.features import StorageFeatures
 from ..zodb import POSException
 from .history import decode_text
-
-#: The number of records to prefetch per batch.
-PREFETCH_BATCH_SIZE = 1000
+from .record_graph import PREFETCH_BATCH_SIZE
 
 log = logging.getLogger(__name__)
 
