@@ -56,28 +56,16 @@ def require_current_entries(index_set: IndexSet, member: Any, searched: set[str]
 
 
 def describe_unstored(member: Any, indexes: Iterable[AnyIndex]) -> str | None:
-    """Describe the first attribute of a member that these indexes cannot see, if there is one."""
-    name = _find_unstored(member, [name for index in indexes for name in index.attributes])
-    if name is None:
-        return None
-    return f"{type(member).__name__}.{name} is a property, a slot or otherwise not in the object's __dict__"
-
-
-def _find_unstored(member: Any, names: Iterable[str]) -> str | None:
-    """Return the first of `names` whose value on `member` does not come from its `__dict__`, or None.
+    """Describe the first indexed attribute whose value does not come from the member's `__dict__`, if any.
 
     A descriptor that keeps its value in `__dict__` under its own name, as validating descriptors do, is fine.
     """
     cls: type = type(member)
-    for name in names:
-        if not _is_intercepted(cls, name):
-            continue
-        state = state_of(member)
-        if name not in state and (is_computed(cls, name) or is_slot(cls, name)):
-            return name
-        value, stored = getattr(member, name, None), state.get(name)
-        if value is not stored and value != stored:
-            return name
+    for name in [name for index in indexes for name in index.attributes if _is_intercepted(cls, name)]:
+        stored = (state := state_of(member)).get(name)
+        is_elsewhere = name not in state and (is_computed(cls, name) or is_slot(cls, name))
+        if is_elsewhere or ((value := getattr(member, name, None)) is not stored and value != stored):
+            return f"{cls.__name__}.{name} is a property, a slot or otherwise not in the object's __dict__"
     return None
 
 

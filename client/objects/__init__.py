@@ -13,6 +13,7 @@ from .connection import Connection
 from .database import Database
 from .error_context import CannotBeStored
 from .history import Committed
+from .index_audit import IndexMismatch
 from .load_guard import NotLoaded
 from .opening import open  # noqa: A004
 from .revert_plan import RevertRefused
@@ -45,6 +46,7 @@ __all__ = [
     "ConnectionStateError",
     "Database",
     "Feed",
+    "IndexMismatch",
     "NotLoaded",
     "NotNoticed",
     "POSKeyError",

@@ -203,7 +203,7 @@ def _children(value: Any) -> Iterator[tuple[Step, Any]]:
         if value._p_changed is None:  # do not load ghosts
             return
         if is_btree_node(value):
-            yield from _btree_children(value)
+            yield from btree_children(value, value.__getstate__())
             return
         attributes = getattr(value, "__dict__", {})
         inner = attributes.get("data")
@@ -220,9 +220,8 @@ def _children(value: Any) -> Iterator[tuple[Step, Any]]:
         yield from ((Step(number, True), part) for number, part in enumerate(value))
 
 
-def _btree_children(value: Any) -> Iterator[tuple[Step, Any]]:
+def btree_children(value: Any, state: Any) -> Iterator[tuple[Step, Any]]:
     """Yield the items or child nodes of one BTree node, without loading other nodes."""
-    state = value.__getstate__()
     if state and is_tree(value) and len(state) > 1:
         yield from ((BTREE_NODE, child) for child in state[0][::2])
     elif state and hasattr(value, "values"):  # tree sets have keys only

@@ -20,6 +20,7 @@ from persistent import Persistent, PickleCache
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 
+from .btrees import find_inline_leaf
 from .record_kinds import is_index_node
 
 #: A flush of up to this number of unfinished objects unloads none of them.
@@ -83,7 +84,7 @@ def _find_plain_values(obj: Any) -> list[Any]:
     """Return the values in a loaded object that can change without marking the object as changed."""
     attributes = getattr(obj, "__dict__", None)
     items = obj.data if attributes and isinstance(obj, (PersistentList, PersistentMapping)) else None
-    return [] if is_index_node(obj) else _list_plain((obj, attributes, items), obj._p_jar)
+    return [] if is_index_node(obj) else _list_plain((obj, find_inline_leaf(obj), attributes, items), obj._p_jar)
 
 
 def _list_plain(parts: tuple[Any, ...], jar: object = None) -> list[Any]:
@@ -99,12 +100,11 @@ def _list_plain(parts: tuple[Any, ...], jar: object = None) -> list[Any]:
 
 def _has_shared_value(obj: Any) -> bool:
     """Return whether anything but its container refers to one of an object's plain values, at any depth."""
-    container: list[Any] = [[]]
-    value = container[0]
-    unshared_count, values = sys.getrefcount(value), _find_plain_values(obj)
+    probe: list[Any] = [[]]  # its item is examined first, and has the reference count of an unshared value
+    values, unshared_count = [*_list_plain((obj, find_inline_leaf(obj)), obj._p_jar), *probe], 0
     while values:
-        value = values.pop()
-        if sys.getrefcount(value) > unshared_count:
+        count = sys.getrefcount(value := values.pop())
+        if count > (unshared_count := unshared_count or count):
             return True
         values += _list_plain((value,))
     return False

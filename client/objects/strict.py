@@ -29,12 +29,12 @@ from transaction.interfaces import NoTransaction
 
 from ..zodb import Broken, POSException
 from ..zodb.pickles import Pickler, dumps
-from .btrees import is_tree
 from .error_context import (
     BTREE_NODE,
     MEMBERS_STEP,
     Route,
     Step,
+    btree_children,
     find_route,
     format_object,
     format_route,
@@ -464,11 +464,7 @@ def _is_attribute_stored(obj: Persistent, name: Any) -> bool:
 def _split_state(obj: Persistent, state: Any) -> dict[Route, Any]:
     """Split a state into its top-level values, keyed by the step that leads from the object to each value."""
     if is_btree_node(obj):
-        # Empty trees, interior nodes and tree sets have no values.
-        if not state or (is_tree(obj) and len(state) > 1) or not hasattr(obj, "values"):
-            return {}
-        items = state[0][0][0] if is_tree(obj) else state[0]
-        return {(Step(key, True),): value for key, value in zip(items[::2], items[1::2], strict=False)}
+        return {(step,): value for step, value in btree_children(obj, state) if step is not BTREE_NODE}
     if type(state) is not dict:
         return {(): state}
     inner = state.get("data") if is_container(obj) else None

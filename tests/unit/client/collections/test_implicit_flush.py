@@ -4,6 +4,8 @@ import io
 
 import pytest
 import transaction
+from BTrees.OOBTree import OOBTree
+from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, each
@@ -44,6 +46,7 @@ SHAPES = {
     "in a dict": (lambda: {"a": []}, lambda value: value["a"]),
     "in a tuple": (lambda: (1, []), lambda value: value[1]),
     "in an instance": (Box, lambda value: value.items),
+    "in a BTree": (lambda: OOBTree({"a": []}), lambda value: value["a"]),
     "in a PersistentList": (lambda: PersistentList([[]]), lambda value: value[0]),
 }
 
@@ -75,7 +78,7 @@ def test_later_changes_of_plain_lists_are_stored(connection, monkeypatch, shape,
     for found in (*kept_lists, *map(find_list, (kept_value, kept_member.value, things[5].value))):
         found.append("x")
     for n in (0, 1):
-        (things[n].value if shape == "in a PersistentList" else things[n])._p_changed = True
+        (things[n].value if isinstance(things[n].value, Persistent) else things[n])._p_changed = True
     connection.transaction_manager.commit()
     connection.cache.minimize()
     assert [find_list(things[n].value) for n in range(6)] == [["x"]] * 6
@@ -107,10 +110,10 @@ def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch
     monkeypatch.setattr(index_update, "MAX_UNFLUSHED_CHANGES", 150)
     things, peak = connection.root.things, 0
     for n in range(1000):
-        thing = things.add(Thing(n=n, lines=[], options={"sizes": [1]}))
+        thing = things.add(Thing(n=n, lines=[], options={"sizes": [1]}, tree=OOBTree({1: []})))
         first = things.find(n=0).one()
         thing.lines.append(first.n)
         peak = max(peak, connection.cache.cache_non_ghost_count + len(connection.new_objects))
     connection.transaction_manager.commit()
-    assert peak < 200
+    assert peak < 400
     assert all(thing.lines == [0] for thing in things)

@@ -3,6 +3,7 @@
 import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import open as open_database
+from raftstorage.client.collections import Collection
 from raftstorage.proto.tids import format_tid_time
 
 from tests.support.ledger import run
@@ -75,4 +76,16 @@ def test_a_backup_without_epochs_or_common_revisions_is_refused(db, db_address, 
     monkeypatch.setattr("raftstorage.ops.backups.revert_source.was_committed_separately", lambda *_: False)
     output = run("revert", "page", "--at", at, "--backup", backup, "--database", db_address, status=1)
     assert "backup of another database" in output
+    assert db.storage.cluster.read_point() == before
+
+
+def test_a_revert_that_would_break_a_foreign_key_is_refused(db, db_address):
+    write(db, folders=Collection(Folder), pages=Collection(Folder, indexes=["folder"], protects=["folder"]))
+    at = db.storage.lastTransaction().hex()
+    with db.transaction() as connection:
+        connection.root["pages"].add(Folder()).folder = connection.root["folders"].add(Folder())
+    before = db.storage.lastTransaction()
+    assert "refer to it through .folder" in run(
+        "revert", "folders", "--at", at, "--database", db_address, status=1
+    )
     assert db.storage.cluster.read_point() == before
