@@ -213,7 +213,7 @@ class Cluster:
             read_only=read_only,
             zone=zone if self._embedded is None else "",
             changed=self._on_replicas_changed,
-            checked=self._check_direct_streams,
+            checked=self._on_checked,
             other=other,
             database=database,
         )
@@ -284,6 +284,10 @@ class Cluster:
         """Handle a replica that has connected, disconnected, refused this client, or become the leader."""
         self._replicas_changed.set()
         self._check_direct_streams()
+
+    def _on_checked(self) -> None:
+        self._check_direct_streams()
+        self.metrics.publish_outage()
 
     def _check_direct_streams(self) -> None:
         self._direct.check_streams()

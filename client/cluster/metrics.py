@@ -8,6 +8,7 @@ import threading
 import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 from raftstorage.client.cache.memory import CacheStatistics
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.util.threads import start_thread
 
 BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0)
 #: Number of closed storages whose time series are retained. The limit matters for a program that opens many
@@ -40,6 +42,10 @@ class BulkHistogram(Histogram):
         self._sum.inc(sum(values))
         for bucket, count in collections.Counter(map(partial(bisect_left, self._upper_bounds), values)).items():
             self._buckets[bucket].inc(count)
+
+
+def _is_multiprocess() -> bool:
+    return any(map(os.environ.get, ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir")))
 
 
 def _take_all(values: list[float]) -> list[float]:
@@ -87,8 +93,7 @@ class _Families:
     def record_closed(self, storage: str) -> None:
         """Record that a storage was closed. If too many are closed, remove the time series of the oldest."""
         self.closed[storage] = None
-        in_files = any(map(os.environ.get, ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir")))
-        if len(self.closed) > MAX_CLOSED_LABELS and not in_files:  # multiprocess mode cannot remove series
+        if len(self.closed) > MAX_CLOSED_LABELS and not _is_multiprocess():  # that mode cannot remove series
             del self.closed[oldest := next(iter(self.closed))]
             own = [each for each in vars(self).values() if isinstance(each, Counter | Gauge | Histogram)]
             for family in (*own, *self.publisher.forget(oldest)):
@@ -227,6 +232,8 @@ class Metrics:
         self.uncounted_finishes: list[float] = []
         #: Returns the storage's connection statistics. May be called from any thread.
         self.connection_stats: Callable[[], ConnectionStats] = lambda: ConnectionStats(0, False)
+        self._published_outage = (False, False)
+        self._is_multiprocess = _is_multiprocess()
         #: Returns the latency histogram for a kind of call.
         self.seconds: Callable[[str], BulkHistogram] = cache(partial(families.seconds.labels, storage))
         self._retries: Callable[[str], Counter] = cache(partial(families.retries.labels, storage))
@@ -281,6 +288,16 @@ class Metrics:
         """Copy the latest calls and the cache statistics into the metrics, unless an update is in progress."""
         if not self._families.publisher.is_busy():  # a signal handler cannot wait for the interrupted update
             self._families.publisher.publish(self)
+
+    def publish_outage(self) -> None:
+        """In multiprocess mode, publish the statistics if an outage has begun or ended. Does not block.
+
+        In that mode only completed calls publish them, and during an outage no call may complete.
+        """
+        if self._is_multiprocess and (outage := self.connection_stats()[1:]) != self._published_outage:
+            with suppress(RuntimeError):  # no thread can be started now; the next check tries again
+                start_thread(self._families.publisher.publish, f"{self._storage}-metrics")
+                self._published_outage = outage
 
     def count_refusal(self, reason: int) -> None:
         """Count a rejected request. `reason` is pb.BUSY or pb.STORAGE_FULL."""

@@ -17,7 +17,7 @@ RELAY_AFTER_SECONDS = 1.0
 MIN_SEARCH_PAUSE_SECONDS, MAX_SEARCH_PAUSE_SECONDS = 1.0, 30.0
 #: How often a relayed connection tries the direct path again.
 RETURN_AFTER_SECONDS = 5.0
-#: The number of relays that one search tries.
+#: The maximum number of relays tried per search.
 MAX_RELAYS_PER_SEARCH = 4
 #: Expired holds are dropped when a session has more than this many.
 MAX_UNCHECKED_HOLDS = 256

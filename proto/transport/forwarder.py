@@ -39,7 +39,7 @@ _forwarded: set[str] = set()
 
 
 def record_routes(address: str, cluster_id: str, routes: Sequence[Route]) -> None:
-    """Record the routes to the member at `address`, in place of the earlier routes."""
+    """Record the routes to the member at `address`, and forget the earlier routes."""
     _routes[address] = cluster_id, list(routes)
 
 

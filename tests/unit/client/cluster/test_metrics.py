@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -136,6 +137,20 @@ def test_multiprocess_mode_aggregates_processes(tmp_path: Path) -> None:
     assert 'raftstorage_client_leader{storage="app"} 1.0' in page
     assert 'raftstorage_client_cache_hits_total{storage="app"} 200.0' in page
     assert 'raftstorage_client_cache_entries{storage="app"} 2.0' in page
+
+
+def test_multiprocess_mode_publishes_an_outage_although_no_call_completes(
+    cluster: Any, open_storage: Any, wait_for: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The test reads the gauge's own value, because collecting the registry would update it."""
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    storage = open_storage(cluster.nodes[2].address, name="outage")
+    gauge = storage.cluster.metrics._families.publisher._gauges["leader_unreachable"].labels("outage")
+    leader = cluster.nodes[1]
+    cluster.call_loop([leader.stop()])
+    wait_for(lambda: gauge._value.get() == 1, "the outage")
+    cluster.call_loop([leader.start(int(leader.address.rpartition(":")[2]))])
+    wait_for(lambda: gauge._value.get() == 0, "the end of the outage")
 
 
 def test_call_latencies_are_counted_once_when_they_are_published() -> None:
