@@ -8,7 +8,7 @@ from unittest import mock
 
 from raftstorage.client.cluster import blobs as remote_blobs
 from raftstorage.client.routing import payload
-from raftstorage.client.storage import history, load, restore, snapshot_reader, tpc, transaction_reader, undo
+from raftstorage.client.storage import history, restore, snapshot_reader, tpc, transaction_reader, undo
 from raftstorage.node.transactions import parts
 
 LOW = [
@@ -19,7 +19,6 @@ LOW = [
     (transaction_reader, {"PAGE_BYTES": 1500}),
     (snapshot_reader, {"MAX_LOAD_MANY_OIDS": 3}),
     (history, {"RECORDS_PAGE_BYTES": 1500}),
-    (load, {"MAX_LOAD_MANY_OIDS": 3}),
     (undo, {"PAGE_SIZE": 3}),
     (remote_blobs, {"MIN_LINK_BYTES": 300}),
 ]

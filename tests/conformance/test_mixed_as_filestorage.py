@@ -17,6 +17,7 @@ import pytest
 from persistent import Persistent
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
+from raftstorage.client.storage.gaps import end_copy
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
@@ -347,6 +348,8 @@ class Mixed:
         ) as error:  # of a reference to what was deleted, or of some undos
             self.steps.append(repr(error))
             return
+        # A transaction with a given tid begins a copy, during which garbage collection is refused.
+        end_copy(self.ours.storage.cluster, self.ours.storage.lastTransaction())
         self.ours.storage.pack(times[1], referencesf, gc=gc)
         self.packed = max(at, self.packed)
 
