@@ -21,7 +21,7 @@ Object = dict[str, Any]
 KINDS = {
     "v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"),
     "apps/v1": ("StatefulSet",),
-    "batch/v1": ("Job",),
+    "batch/v1": ("CronJob", "Job"),
     "policy/v1": ("PodDisruptionBudget",),
 }
 NOT_FOUND = 404, {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
