@@ -38,6 +38,7 @@ class Fault(NamedTuple):
         body: Replaces the generated error document.
         dropped_header: A request header that is not forwarded to the store.
         headers: Response headers to send with `status`.
+        is_executed: The store executes the request, although the response has `status`.
     """
 
     status: int = 0
@@ -48,15 +49,20 @@ class Fault(NamedTuple):
     body: str = ""
     dropped_header: str = ""
     headers: Mapping[str, str] = {}
+    is_executed: bool = False
 
 
 class ObjectStore:
-    """The mock server and its proxy. A callback chooses the fault, if any, for each request."""
+    """The mock server and its proxy. A callback chooses the fault, if any, for each request.
 
-    def __init__(self, tls: ssl.SSLContext | None = None) -> None:
-        self._moto = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
-        self._moto.start()
-        self.behind = self._moto.get_host_and_port()
+    With `behind`, the proxy forwards to the S3 server at that host and port instead.
+    """
+
+    def __init__(self, tls: ssl.SSLContext | None = None, behind: tuple[str, int] | None = None) -> None:
+        self._moto = None if behind else ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+        if self._moto:
+            self._moto.start()
+        self.behind = behind or self._moto.get_host_and_port()
         self.requests: list[Request] = []
         self.choose_fault: Callable[[Request], Fault | None] = lambda request: None
         self.creating = threading.Lock()  # moto's conditional PUT is not atomic
@@ -76,7 +82,8 @@ class ObjectStore:
     def close(self) -> None:
         self._server.shutdown()
         self._server.server_close()
-        self._moto.stop()
+        if self._moto:
+            self._moto.stop()
 
 
 class _Server(ThreadingHTTPServer):
@@ -102,19 +109,20 @@ class _Handler(BaseHTTPRequestHandler):
             self._break()
             return
         body = self.rfile.read(size)
+        if not fault.status or fault.is_executed:
+            connection = http.client.HTTPConnection(*store.behind)
+            dropped = ("connection", fault.dropped_header)
+            headers = {name: value for name, value in self.headers.items() if name.lower() not in dropped}
+            with store.creating:
+                connection.request(self.command, self.path, body, headers)
+                response = connection.getresponse()
+                data = response.read()
+            connection.close()
         if fault.status:
             document = fault.body or _ERROR.format(fault.code, f"{fault.code} it is")
             self._respond(fault.status, dict(fault.headers), document.encode())
-            return
-        connection = http.client.HTTPConnection(*store.behind)
-        dropped = ("connection", fault.dropped_header)
-        headers = {name: value for name, value in self.headers.items() if name.lower() not in dropped}
-        with store.creating:
-            connection.request(self.command, self.path, body, headers)
-            response = connection.getresponse()
-            data = response.read()
-        connection.close()
-        self._respond(response.status, dict(response.getheaders()), data, fault.given)
+        else:
+            self._respond(response.status, dict(response.getheaders()), data, fault.given)
 
     do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _serve  # noqa: N815
 

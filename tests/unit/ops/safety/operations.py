@@ -1,0 +1,380 @@
+"""The operations that delete, overwrite, copy or promote, and what must be true when each has succeeded."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.storage.snapshot_reader import SnapshotReader
+from raftstorage.ops.backups.verify import verify
+from raftstorage.ops.cli import app
+from raftstorage.ops.sites.sources import open_backup_source
+from raftstorage.proto.stores.locations import open_blob_store
+from typer.testing import CliRunner
+from ZODB.FileStorage import FileStorage
+
+from tests.support.ledger import run
+from tests.unit.ops.safety.world import NAMES, SHOP, read_version
+
+OPERATIONS = {}
+
+
+class Operation:
+    """One row of the table. `row` is its name there, and begins with the words of its `command`.
+
+    Attributes:
+        names: The databases on which the operation works.
+        uses_stores: It makes requests to the backup or the blob store.
+        drops_points: It may remove points in time from the backup.
+    """
+
+    names, uses_stores, drops_points = (SHOP,), True, False
+
+    def __init_subclass__(cls, row):
+        cls.command = row.split(" --")[0]
+        OPERATIONS[row] = cls
+
+    def __init__(self, world):
+        self.world = world
+
+    def prepare(self):
+        """Make the operation necessary. No fault has been injected yet."""
+
+    def arguments(self):
+        raise NotImplementedError
+
+    def run(self):
+        """Return the exit status and the output."""
+        words = [*self.command.split(), *map(str, self.arguments())]
+        result = CliRunner().invoke(app, words, catch_exceptions=False)
+        return result.exit_code, result.output
+
+    def check_done(self, name):
+        """Assert that the operation has done its work for one database."""
+        raise NotImplementedError
+
+    def check_refused(self, name):
+        """Assert what `World.describe` does not cover."""
+        assert not self.world.has_complete_output()
+
+
+# ---- backups --------------------------------------------------------------------------------------------------
+
+
+class Backup(Operation, row="backup make"):
+    names = NAMES
+
+    def arguments(self):
+        return self.world.backup, "--from", self.world.nodes.addresses, "--all"
+
+    def check_done(self, name):
+        assert self.world.current[name] in self.world.restorable(name)
+        assert verify(self.world.archive(name)) == []
+
+
+class BackupAndPrune(Backup, row="backup make --keep"):
+    drops_points = True
+
+    def arguments(self):
+        return *super().arguments(), "--keep", "0d"
+
+    def check_done(self, name):
+        super().check_done(name)
+        assert 1 not in self.world.restorable(name)
+
+
+class Prune(Operation, row="backup prune"):
+    names, drops_points = NAMES, True
+
+    def arguments(self):
+        return self.world.backup, "--keep", "0d"
+
+    def check_done(self, name):
+        assert self.world.restorable(name) == ({1, 2, 3} if self.world.needs_history else {self.world.saved[name]})
+
+
+class PruneNothing(Prune, row="backup prune --keep=7d"):
+    drops_points = False
+
+    def arguments(self):
+        return self.world.backup, "--keep", "7d"
+
+    def check_done(self, name):
+        assert self.world.restorable(name) >= {1, 2, 3}
+
+
+class TryRestore(Operation, row="backup try"):
+    def arguments(self):
+        return (self.world.archive(SHOP).store.name,)
+
+    def check_done(self, name):
+        assert verify(self.world.archive(name)) == []
+
+
+class Unsubscribe(Operation, row="unsubscribe"):
+    names, uses_stores = NAMES, False
+
+    def arguments(self):
+        return self.world.backup, "--addresses", self.world.nodes.addresses
+
+    def check_done(self, name):
+        assert not self.world.status(name).copies
+
+
+# ---- copies ---------------------------------------------------------------------------------------------------
+
+
+class RestoreToDirectory(Operation, row="restore --dir"):
+    def arguments(self):
+        return self.world.backup, "--storage", SHOP, "--dir", self.world.output
+
+    def check_done(self, name):
+        assert self.world.read(name, f"embedded:{self.world.output}") == self.world.saved[name]
+
+
+class RestoreAll(Operation, row="restore --all"):
+    names = NAMES
+
+    def prepare(self):
+        self.target = self.world.start_cluster("target")
+
+    def arguments(self):
+        return self.world.backup, "--all", "--to", self.target.addresses
+
+    def check_done(self, name):
+        assert self.world.read(name, self.world.address(name, self.target)) == self.world.saved[name]
+
+    def check_refused(self, name):
+        for status in Catalog(self.target.addresses).list().databases:
+            assert status.name != name or status.filled_to or not any(status.last_tid)
+
+
+class Follow(RestoreAll, row="follow"):
+    """Replicates from the backup. The command never ends, so the test calls its replicator."""
+
+    names = (SHOP,)
+
+    def run(self):
+        Catalog(self.target.addresses).create([SHOP])
+        site = f"backup:{self.world.archive(SHOP).store.name}"
+        try:
+            self.world.replicate(open_backup_source(site), site, SHOP, self.target)
+        except BackupError as error:
+            return 1, str(error)
+        return 0, ""
+
+    def check_refused(self, name):
+        assert self.world.read(name, self.world.address(name, self.target)) in (None, 0)
+
+
+class Import(RestoreToDirectory, row="import"):
+    def arguments(self):
+        return f"backup:{self.world.archive(SHOP).store.name}", "--to", f"embedded:{self.world.output}"
+
+
+class Export(Operation, row="export"):
+    uses_stores = False
+
+    def arguments(self):
+        return self.world.output, "--from", self.world.address(SHOP), "--blob-dir", self.world.directory / "files"
+
+    def check_done(self, name):
+        storage = FileStorage(str(self.world.output), blob_dir=str(self.world.directory / "files"))
+        assert read_version(storage, name) == self.world.current[name]
+
+
+class Recover(Operation, row="recover"):
+    """Makes a new cluster of a copy of a node's directory."""
+
+    names, uses_stores = NAMES[:1], False
+
+    def prepare(self):
+        nodes = self.world.nodes
+        nodes.stop(number := nodes.wait_for_leader())
+        shutil.copytree(nodes.options[number].directory, self.world.output)
+        nodes.start(number)
+        nodes.wait_for_leader()
+
+    def run(self):
+        command = [sys.executable, "-m", "raftstorage", "recover", "--dir", self.world.output, "--yes"]
+        done = subprocess.run(command, capture_output=True, text=True)  # the command replaces its process
+        return done.returncode, done.stdout + done.stderr
+
+    def check_done(self, name):
+        assert self.world.read(name, f"embedded:{self.world.output}") == self.world.current[name]
+
+
+# ---- changes of a live database -------------------------------------------------------------------------------
+
+
+class RestoreInPlace(Operation, row="restore --in-place"):
+    def arguments(self):
+        world = self.world
+        return world.backup, "--to", world.address(SHOP), "--in-place", "--yes", "--at", world.tid(SHOP, 1).hex()
+
+    def check_done(self, name):
+        assert self.world.read(name) == 1
+
+
+class Revert(RestoreInPlace, row="revert"):
+    def arguments(self):
+        world = self.world
+        at = world.tid(SHOP, 1).hex()
+        return "folder", "--backup", world.backup, "--database", world.address(SHOP), "--at", at
+
+
+class Undo(Operation, row="undo"):
+    uses_stores = False
+
+    def prepare(self):
+        with closing(self.world.open_storage(self.world.address(SHOP), read_only=True)) as storage:
+            *_, self.previous, self.last = (each.tid for each in storage.iterator())
+
+    def arguments(self):
+        return self.last.hex(), "--database", self.world.address(SHOP)
+
+    def check_done(self, name):
+        assert self.world.read(name) == self.world.versions[name][self.previous]
+
+
+class Pack(Operation, row="pack"):
+    uses_stores = False
+
+    def arguments(self):
+        return self.world.address(SHOP), "--days", "0"
+
+    def check_done(self, name):
+        with self.world.connect(name) as cluster:
+            assert SnapshotReader(cluster, cluster.read_point()).last_pack_tid() > self.world.tid(name, 1)
+        assert self.world.read(name) == self.world.current[name]
+
+
+class PackNothing(Pack, row="pack --days=7"):
+    def arguments(self):
+        return self.world.address(SHOP), "--days", "7"
+
+    def prepare(self):
+        self.history = self.list_history()
+
+    def list_history(self):
+        with closing(self.world.open_storage(self.world.address(SHOP), read_only=True)) as storage:
+            return {(each.tid, each.status) for each in storage.iterator()}
+
+    def check_done(self, name):
+        assert self.list_history() >= self.history
+
+
+class Drop(Operation, row="database drop"):
+    uses_stores = False
+
+    def arguments(self):
+        return SHOP, "--addresses", self.world.nodes.addresses, "--yes", "--force"
+
+    def check_done(self, name):
+        assert self.world.status(name) is None
+        assert self.world.read(NAMES[0]) == self.world.current[NAMES[0]]
+
+
+class EndCopy(Operation, row="end-copy"):
+    uses_stores = False
+
+    def arguments(self):
+        return "--database", self.world.address(SHOP)
+
+    def check_done(self, name):
+        with self.world.connect(name) as cluster:
+            assert not read_fill_state(cluster).is_filling
+        assert self.world.read(name) == self.world.current[name]
+
+
+class Promote(Operation, row="promote"):
+    """Promotes a secondary site of the cluster, or the cluster itself if that is a secondary site."""
+
+    uses_stores = False
+
+    def prepare(self):
+        with self.world.connect(SHOP) as cluster:
+            is_primary = cluster.site.accepts_writes
+        self.site = self.world.start_cluster("standby") if is_primary else self.world.nodes
+        if is_primary:
+            Catalog(self.site.addresses).create([SHOP])
+
+    def arguments(self):
+        world = self.world
+        if self.site is not world.nodes:
+            with world.connect(SHOP) as source:
+                world.replicate(source, world.address(SHOP), SHOP, self.site)
+        return (world.address(SHOP, self.site),)
+
+    def count_primaries(self, *sites):
+        count = 0
+        for nodes in set(sites):
+            with self.world.connect(SHOP, nodes) as cluster:
+                count += cluster.site.accepts_writes
+        return count
+
+    def check_done(self, name):
+        assert self.world.read(name, self.world.address(name, self.site)) == self.world.current[name]
+        assert self.count_primaries(self.site) == self.count_primaries(self.site, self.world.nodes) == 1
+
+    def check_refused(self, name):
+        assert self.count_primaries(self.site) == 0
+
+
+# ---- the blob store -------------------------------------------------------------------------------------------
+
+
+class Offload(Operation, row="blobs offload"):
+    """Offloads the blobs, and deletes an object that an earlier sweep has found unused."""
+
+    names, unused = NAMES[:1], None
+
+    def arguments(self):
+        return (
+            self.world.blob_store,
+            "--from",
+            self.world.nodes.addresses,
+            "--after=0",
+            "--min-size=1",
+            "--grace=0",
+        )
+
+    def offload(self):
+        run("blobs", "offload", *Offload.arguments(self))
+
+    def prepare(self):
+        self.offload()
+        self.unused = f"{self.world.offloaded()[0].rpartition('/')[0]}/{'f' * 16}-{'0' * 16}"
+        open_blob_store(self.world.blob_store).create(self.unused, b"unused")
+        self.offload()
+
+    def check_done(self, name):
+        assert self.unused not in self.world.offloaded()
+        run("blobs", "verify", self.world.blob_store, "--from", self.world.nodes.addresses, "--read")
+
+
+class Repair(Offload, row="blobs repair"):
+    """Restores the blob of `shop` that the backup has last saved. `prepare` deletes it from the blob store."""
+
+    names = (SHOP,)
+
+    def prepare(self):
+        self.offload()
+        (lost,) = (key for key in self.world.offloaded() if key.endswith(self.world.tid(SHOP, 3).hex()))
+        open_blob_store(self.world.blob_store).remove(lost)
+
+    def arguments(self):
+        return self.world.blob_store, "--from", self.world.nodes.addresses, "--backup", self.world.backup
+
+
+class Adopt(Offload, row="blobs adopt"):
+    def prepare(self):
+        self.offload()
+
+    def arguments(self):
+        return self.world.blob_store, "--from", self.world.nodes.addresses, "--yes"
