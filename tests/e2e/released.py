@@ -18,8 +18,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DATA = ROOT / "tests" / "released"
-#: The commits of the first release, and of the previous release (0.2.0).
-OLDEST, PREVIOUS = "5f140a9", "2beb8218"
+#: The commits of the first release, and of the previous release (0.3.0).
+OLDEST, PREVIOUS = "5f140a9", "5cdf5d03"
 
 
 @dataclass(frozen=True)

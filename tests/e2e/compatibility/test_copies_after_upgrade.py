@@ -1,4 +1,4 @@
-"""A backup and a secondary site of the previous release continue through an upgrade, without a new full copy."""
+"""A backup and a secondary site of 0.2.0, which has no epochs, continue through an upgrade without a full copy."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import EPOCHS_LEVEL
 
-from tests.e2e.released import PREVIOUS, Release, software
+from tests.e2e.released import Release, software
 from tests.e2e.upgrades.processes import MixedCluster
 from tests.support.ledger import open_ledgers, read_entries, run, run_json
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.thorough)])
-def test_copies_of_the_previous_release_continue(nodes, tmp_path, wait_for):
-    old, location, entries = software(PREVIOUS), str(tmp_path / "backup"), []
+def test_copies_without_epochs_continue(nodes, tmp_path, wait_for):
+    old, location, entries = software("2beb8218"), str(tmp_path / "backup"), []
     with ExitStack() as stack:
         north, south = (stack.enter_context(MixedCluster(old, nodes=count)) for count in (nodes, 1))
         clusters = stack.enter_context(ClusterConnections("test", 60.0, 60.0))

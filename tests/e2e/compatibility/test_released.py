@@ -150,6 +150,28 @@ def test_a_stored_backup_is_verified_continued_and_restored(release, tmp_path, i
         check_library(connection, edited=True)
 
 
+@pytest.mark.parametrize("release", releases("encrypted"))
+def test_an_encrypted_backup_of_a_database_that_was_restored_in_place_continues(release, tmp_path):
+    directory, stored = (unpack(release, name, tmp_path) for name in ("encrypted", "encrypted-backup"))
+    backup = str(stored / "files"), "--key-file", str(stored / "sample.key")
+
+    def restore(name):
+        status, _, err = raftstorage("restore", *backup, "--dir", str(tmp_path / name))
+        assert status == 0, err
+        with client.open(f"embedded:{tmp_path / name}") as db, db.transaction() as connection:
+            return connection.root["value"]
+
+    assert restore("before") == "right"
+    with ForkedCluster(nodes=3, directory=directory) as cluster, client.open(f"{cluster.addresses}/shop") as db:
+        with pytest.raises(client.QuotaExceeded), db.transaction() as connection:
+            connection.root["value"] = "x" * 5_000_000
+        with db.transaction() as connection:
+            connection.root["value"] = "later"
+        status, _, err = raftstorage("backup", *backup, "--from", f"{cluster.addresses}/shop", "--keep", "0d")
+        assert status == 0, err
+    assert restore("after") == "later"
+
+
 def check_tenant(uri, name, blob_dir):
     """Read the blob and query the collection of one database in the `hosting` sample, and change an invoice."""
     with client.open(uri, blob_dir=blob_dir) as db, db.transaction() as connection:
@@ -173,6 +195,7 @@ def test_named_databases_with_a_blob_store_and_a_backup_stay_usable(release, tmp
             ["restore", str(backup), "--storage", "shop", "--dir", str(tmp_path / "restored")],
             ["blobs", "verify", str(store), "--from", cluster.addresses],
             ["backup", str(backup), "--from", cluster.addresses, "--all"],
+            ["backup", "verify", str(backup)],
         ):
             status, _, err = raftstorage(*command)
             assert status == 0, err
