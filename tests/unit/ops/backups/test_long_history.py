@@ -1,9 +1,10 @@
-"""Backups that have run for a long time: their requests, their repairs, and readers that outlast their segments."""
+"""Backups with a long history: their requests, their repairs, and readers that outlast their segments."""
 
 import os
 import time
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from raftstorage.client import BackupStorage, ClientStorage
@@ -80,7 +81,7 @@ def back_up(db, store):
 
 
 def corrupt(store, part):
-    with open(f"{store.name}/{part.name}", "r+b") as file:
+    with Path(store.name, part.name).open("r+b") as file:
         file.seek(part.size - 1 if part.after != Z64 else 40)
         file.write(b"\xaa\x55")
 
@@ -185,6 +186,7 @@ def test_readers_skip_the_obsolete_cuts_of_a_store_that_keeps_them(store):
 
 def test_times_before_a_restarted_backup_are_neither_listed_nor_restored(db, store, back_up):
     earlier = commit_blob(db)
+    back_up()
     files = CutFiles(store)
     files.publish(Cut(time.time(), [CutEntry("", "1", earlier, Z64, "moved away")]))
     between = timestamp_tid(time.time())

@@ -85,7 +85,7 @@ class BackupAndPrune(Backup, row="backup make --keep"):
 
     def check_done(self, name):
         super().check_done(name)
-        assert 1 not in self.world.restorable(name)
+        assert (1 in self.world.restorable(name)) == self.world.is_clock_behind
 
 
 class Prune(Operation, row="backup prune"):
@@ -95,7 +95,8 @@ class Prune(Operation, row="backup prune"):
         return self.world.backup, "--keep", "0d"
 
     def check_done(self, name):
-        assert self.world.restorable(name) == ({1, 2, 3} if self.world.needs_history else {self.world.saved[name]})
+        keeps_all = self.world.needs_history or self.world.is_clock_behind
+        assert self.world.restorable(name) == ({1, 2, 3} if keeps_all else {self.world.saved[name]})
 
 
 class PruneNothing(Prune, row="backup prune --keep=7d"):
@@ -250,7 +251,8 @@ class Pack(Operation, row="pack"):
 
     def check_done(self, name):
         with self.world.connect(name) as cluster:
-            assert SnapshotReader(cluster, cluster.read_point()).last_pack_tid() > self.world.tid(name, 1)
+            packed = SnapshotReader(cluster, cluster.read_point()).last_pack_tid()
+        assert (packed < self.world.tid(name, 1)) == self.world.is_clock_behind
         assert self.world.read(name) == self.world.current[name]
 
 

@@ -156,6 +156,7 @@ def leader_change(world):
 def wrong_clock(days, world):
     """A mock clock for the commands is wrong by `days`. The nodes and the stores have the right time."""
     yield
+    world.is_clock_behind = days < 0
     clock = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + days * 86400})
     patch = world.enter_context(pytest.MonkeyPatch.context())
     run("pack", "--help")  # commands are imported on demand

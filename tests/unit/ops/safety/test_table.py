@@ -45,15 +45,15 @@ recover                | +        +       +        +        +         +       + 
 restore --in-place     | +        +       +        +        -         -       -      +       -       +    +      +      +     +
 revert                 | +        +       +        +        -         -       -      -       -       +    +      +      +     +
 undo                   | +        -       +        +        -         +       +      +       +       +    +      +      +     +
-pack                   | +        -       +        +        -         +       +      +       +       +    +      +      +     +
-pack --days=7          | +        -       +        +        -         +       +      +       +       +    +      +      +     +
+pack                   | +        -       +        +        -         +       +      +       +       +    +      +      -     +
+pack --days=7          | +        -       +        +        -         +       +      +       +       +    +      +      -     +
 database drop          | +        +       +        +        +         +       +      +       +       +    +      +      +     +
 end-copy               | +        -       +        +        +         +       +      +       +       +    +      +      +     +
 promote                | +        -       +        +        +         +       +      +       +       +    +      +      +     +
 blobs offload          | +        +       +        +        +         +       +      +       +       +    -      +      +     +
 blobs repair           | +        +       +        +        +         -       -      -       -       +    +      +      +     +
 blobs adopt            | +        +       +        +        +         +       +      +       +       +    +      +      +     +
-"""
+"""  # noqa: E501
 #: The cells that run without --thorough.
 QUICK = {
     ("backup make", "corrupt"),

@@ -57,6 +57,7 @@ class World(ExitStack):
         saved: The latest version of each database in the backup.
         output: A path that does not exist, for what an operation creates.
         needs_history: A damaged backup has no later point in time than version 1, so no prune may drop anything.
+        is_clock_behind: By the clock of the commands, no history is old enough for a prune or a pack.
         proxy: The `ObjectStore` in front of the bucket, or None.
     """
 
@@ -65,7 +66,8 @@ class World(ExitStack):
         self.directory, self.stores, self.proxy = directory, stores, proxy
         self.backup, self.output = f"{stores}/backup", directory / "output"
         self.versions = {name: {} for name in NAMES}
-        self.current, self.saved, self.needs_history = {}, {}, False
+        self.current, self.saved = {}, {}
+        self.needs_history = self.is_clock_behind = False
 
     def start(self, count):
         self.nodes = self.start_cluster("primary", count)
