@@ -43,7 +43,9 @@ class SimDirectStreams:
 
     def _is_usable(self, address: str, needs_leader: bool = True) -> bool:
         replica = self._table.leader() if needs_leader else self._table.replicas.get(address)
-        return replica is not None and replica.address == address and replica.connected and not replica.suspect
+        if replica is None or replica.address != address:
+            return False
+        return replica.connected and not (replica.suspect or replica.relay)  # direct streams are never relayed
 
     async def call(self, send: Send, seconds: float, *, needs_leader: bool = True) -> FlowInput:
         """Send a request on a new stream, and return what `Cluster._run` would pass to the flow."""
