@@ -120,6 +120,11 @@ def may_have_attribute(data: bytes, name: str) -> bool:
     return name.encode() in data
 
 
+def may_be_indexed(data: bytes) -> bool:
+    """Return False if an unwrapped record is neither a member of a collection nor an indexed list or mapping."""
+    return b"__indexed__" in data or b"__part_of__" in data
+
+
 def _unwrap_start(data: bytes) -> bytes:
     limit = MAX_CLASS_BYTES << MAX_WRAPPER_LAYERS  # each hex wrapper doubles the size
     for _ in range(MAX_WRAPPER_LAYERS - 1):

@@ -87,8 +87,8 @@ def read_page(
         order.start_after(start)
     oids = [number.to_bytes(8) for number in islice(order.member_ids(), size + 1)]
     scope.prefetch(oids[:size])
-    scope.verify_hits(oids[:size])
     items = [scope.load(oid) for oid in oids[:size]]
+    scope.verify_hits(oids[:size])
 
     onward = _encode(is_backward, order.position_of(items[-1]), context) if len(oids) > size else None
     back = None

@@ -472,6 +472,8 @@ class Connection:
         obj._p_serial = serial
         self.cache.update_object_size_estimation(oid, len(data))
         obj._p_estimated_size = len(data)
+        if oid in self.indexing.verified:
+            del self.indexing.verified[oid]
         if oid in self.unfinished.oids:
             self.unfinished.loaded.append(oid)
         if oid in self.read_set.pending_nodes:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
+from raftstorage.proto.records import may_be_indexed, may_have_attribute
 from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from ..routing.payload import Record
 from ..zodb import ConflictResolvingStorage, POSException
-from .indexed_records import may_have_index_state
 from .undo import Description, parse_undo_id, select_undoable, specification_filter
 
 
@@ -148,10 +148,9 @@ class BaseStorage(ConflictResolvingStorage):
         resolve = getattr(self._wrapper, "resolve_conflict", None)
         if resolve is not None:
             return bytes(resolve(self, oid, committedSerial, oldSerial, newpickle, committedData))
-        if any(
-            may_have_index_state(self._crs_untransform_record_data(each)) for each in (newpickle, committedData)
-        ):
-            raise POSException.ConflictError(oid=oid, serials=(committedSerial, oldSerial), data=newpickle)
+        for record in map(self._crs_untransform_record_data, (newpickle, committedData)):
+            if may_be_indexed(record) or may_have_attribute(record, "__wanted_by__"):
+                raise POSException.ConflictError(oid=oid, serials=(committedSerial, oldSerial), data=newpickle)
         return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
 
     # ---- provided by subclasses --------------------------------------------------------------------------

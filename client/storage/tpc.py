@@ -9,6 +9,7 @@ import logging
 import os
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import chain, islice
 from typing import Any, Protocol
 
@@ -17,7 +18,7 @@ from raftstorage.client.routing.payload import Body, Record, SpooledRecords, bod
 from raftstorage.client.routing.retry import error_after_send, vote_call
 from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.records import record_class
+from raftstorage.proto.records import may_be_indexed, record_class
 from raftstorage.proto.tids import Z64
 
 from ..cache import RecordCache
@@ -35,7 +36,6 @@ from .errors import (
     transaction_too_large,
     zodb_errors,
 )
-from .indexed_records import INDEXED_MARK, PART_OF_MARK, warn_of_unindexed_write
 from .joint import GroupKey, VoteGroups, in_same_cluster
 from .reservations import Reservation
 from .snapshot_reader import SnapshotReader
@@ -117,6 +117,16 @@ class Storage(ConflictResolver, Protocol):
     def getTid(self, oid: bytes) -> bytes: ...  # noqa: N802
 
 
+@cache
+def _warn_of_unindexed_write(database: str) -> None:
+    """Log one warning for each database. Tools such as zodbupdate must be able to store any record."""
+    log.warning(
+        "%s: a member of a collection is being stored without raftstorage.client.open, so the indexes are not "
+        "updated. If indexed attributes change, call check() and rebuild() on the collection afterwards",
+        database,
+    )
+
+
 class ActiveTransaction:
     """A transaction between `tpc_begin` and `tpc_vote`. It collects changes locally until `vote_call` sends them.
 
@@ -168,8 +178,8 @@ class ActiveTransaction:
         if self._undo_bases and serial and (base := self._undo_bases.get(oid)) and serial > base:
             self.storage.cluster.metrics.count_conflict("write")
             raise POSException.ConflictError(oid=oid, serials=(serial, base))
-        if (INDEXED_MARK in data or PART_OF_MARK in data) and not hasattr(self.transaction, "maintains_indexes"):
-            warn_of_unindexed_write(self.storage.getName())
+        if may_be_indexed(data) and not hasattr(self.transaction, "maintains_indexes"):
+            _warn_of_unindexed_write(self.storage.getName())
         self._put(Record(oid, serial or Z64, data))
 
     def restore(self, oid: bytes, data: bytes | None, hint: bytes | None) -> None:

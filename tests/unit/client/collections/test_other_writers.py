@@ -69,6 +69,7 @@ class Converted(Thing):
 def test_a_hit_that_contradicts_its_index_raises(connection, monkeypatch, query):
     things = add_things(connection, Converted)
     commit(connection)
+    query(things)
     monkeypatch.setattr(Converted, "converts", True)
     connection.cache.minimize()
     for _ in range(2):
