@@ -43,7 +43,7 @@ class ClockReport(NamedTuple):
 
 
 class ClusterClock:
-    """Compares the clocks of the voters. Readings are relative to `monotonic`, so a local jump shows at once.
+    """Compares the clocks of the voters. Readings are relative to `monotonic`, which exposes a local jump.
 
     `record` must be called on the event loop. The other methods are thread-safe.
     """

@@ -174,7 +174,7 @@ class Schedule:
             self.record_pass(name, now, "")
 
     def _update_trusted_time(self, seen: Observation) -> None:
-        """Follow a confirmed time at once, and any other time at a bounded rate, and only forwards."""
+        """Follow a confirmed time immediately, and any other time at a bounded rate, and only forwards."""
         elapsed = 0.0 if self._trusted_at is None else seen.monotonic - self._trusted_at
         self._trusted_at = seen.monotonic
         if seen.is_time_confirmed or not self.trusted_time:

@@ -53,7 +53,7 @@ def test_the_median_of_a_majority_overrules_a_clock(
     assert clock.report() == ClockReport(expected_error - errors[0], state == "confirmed", state == "disputed")
 
 
-def test_a_local_jump_is_overruled_at_once_and_time_keeps_running() -> None:
+def test_a_local_jump_is_overruled_immediately_and_time_keeps_running() -> None:
     clocks = Clocks(0, 0, 0)
     clocks.own, clocks.elapsed = HOUR, 5
     assert clocks.clock.now() == NOW + 5

@@ -195,6 +195,7 @@ def test_a_clock_that_is_ahead_removes_no_history(addresses: str, invoke: Invoke
     with (
         mock.patch("raftstorage.client.cluster.admin.time") as admin_time,
         mock.patch("raftstorage.ops.commands.pack.time") as command_time,
+        mock.patch("raftstorage.ops.admin.pack.time", command_time),
     ):
         admin_time.time.return_value = command_time.time.return_value = ahead
         status, output = invoke("--days", "7")
