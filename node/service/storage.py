@@ -406,6 +406,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def _on_leader_ready(self) -> None:
         self._ticked[self] = None  # the previous leader may have left orphaned fragments
         self._coordinator.on_leader_ready()
+        self._periods.tick(
+            asyncio.get_running_loop().time()
+        )  # an embedded database may close before its first tick
         self._deferred.serve()
         self.broadcast_leader()
 

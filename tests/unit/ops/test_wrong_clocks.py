@@ -290,6 +290,21 @@ def test_a_clock_that_returns_leaves_the_earlier_times_usable(
     assert read_value(site.address, period.start) == 1
 
 
+def test_an_embedded_database_records_a_period_when_it_opens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, address = SimulatedTime(monkeypatch, START), f"embedded:{tmp_path}/db"
+    monkeypatch.setattr("raftstorage.node.embedded.service.LocalService._tick_seconds", HOUR)
+    real = clock.now
+    for value, seconds in enumerate((0, 2 * HOUR, 2 * STEP), 1):
+        clock.set(real + seconds)
+        with open_database(address) as db, db.transaction() as connection:
+            connection.root()["folder"] = PersistentMapping(value=value)
+    clock.set(real + DAY)
+    with pytest.raises(ValueError, match=REFUSAL):
+        read_value(address, datetime.fromtimestamp(real + 3 * STEP, UTC))
+
+
 def test_too_many_periods_are_merged_without_losing_any_time() -> None:
     periods = [WrongPeriod(timestamp_tid(at * 100), timestamp_tid(at * 100 + 10)) for at in range(MAX_PERIODS + 5)]
     merged = merge_periods(reversed(periods))
