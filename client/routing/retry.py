@@ -589,7 +589,8 @@ def leader_flow(
                 if isinstance(outcome, StreamLost):
                     if outcome.attempt == attempt:
                         pause = True
-                        if target.connected:  # only the direct stream was lost
+                        # Only the direct stream was lost, or the leader may soon be back through a relay.
+                        if target.connected or target is table.leader():
                             tried.discard(target.address)
                         break
                 elif deadline - clock() <= 0:

@@ -102,6 +102,16 @@ def test_a_commit_does_not_wait_for_a_follower_once_the_leader_is_connected_agai
     assert world.tell(Signal.TOPOLOGY_CHANGED).address == "a"
 
 
+def test_a_commit_returns_to_a_leader_that_reconnects_during_the_pause() -> None:
+    """The followers may be unreachable too, and each would take seconds to find out."""
+    world = FlowDriver("a", "b", "c")
+    sent = world.start(world.lead())
+    world.table.replicas["a"].connected = False
+    assert world.tell(StreamLost("a", sent.attempt)) is None
+    world.table.replicas["a"].connected = True
+    assert world.tell(Signal.TOPOLOGY_CHANGED).address == "a"
+
+
 def test_a_small_weight_is_not_exceeded() -> None:
     table = FlowDriver("a", "b").table
     table.update_placement(table.replicas["a"], pb.Welcome(read_weight=1))
