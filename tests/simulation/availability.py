@@ -156,6 +156,7 @@ class OutageCheck:
         world = self._world
         rng = world.random("outage")
         for workload in self._workloads:
+            workload.client.freeze_chance = 0.0  # a frozen client is an exception to the rule
             workload.client.commit_timeout = rng.choice(COMMIT_TIMEOUT_SECONDS)
             workload.client.loop.call_soon(workload.client.loop.create_task, self._commit_steadily(workload))
         world.run(world.now + rng.uniform(1.0, 2.0))

@@ -184,6 +184,7 @@ class SimClient:
         self.loop = loop or world.new_loop(self.name, lambda status: None)
         self.rng = world.random(f"client {number}")
         self.commit_timeout = self.rng.choice((0.5, 2.0, 8.0))  # seconds
+        self.freeze_chance = 0.05  # of pausing between a vote and its finish
         self.invalidations = SimInvalidationQueue(self.loop)
         self.invalidations.sink = self._record_invalidation
         self.replicas = replicas(
@@ -478,6 +479,6 @@ class SimClient:
                 break
             if not left or not work.resolve(conflicts):
                 raise Refused(conflicts[0])
-        if self.rng.random() < 0.05:
+        if self.rng.random() < self.freeze_chance:
             await asyncio.sleep(self.rng.choice((0.1, 3.0)))  # the vote's lease lasts one second
         return voted_at

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
+from raftstorage.client.cluster.direct import OVERDUE_SECONDS
 from raftstorage.client.cluster.replicas import Replicas
 from raftstorage.client.cluster.session import EOF, Connection
 from raftstorage.client.routing.payload import NO_PARTS
@@ -55,7 +56,8 @@ class SimDirectStreams:
             return StreamLost(send.address, send.attempt)
         session = self._sessions[send.address]
         stream = self._open(host, partial(_serve, host, session))
-        reading = asyncio.ensure_future(stream.read())
+        reading, replica = asyncio.ensure_future(stream.read()), self._table.replicas[send.address]
+        overdue_at = seconds - OVERDUE_SECONDS
         try:
             await stream.write(pb.RequestBatch(requests=[pb.Request(id=1, **{send.call.kind: send.call.message})]))
             while (
@@ -69,8 +71,10 @@ class SimDirectStreams:
                         break
                     return Response(send.address, event, send.attempt)
                 seconds -= CHECK_SECONDS
+                replica.has_direct_waiter = seconds < overdue_at  # as `check_streams` sets it
             return StreamLost(send.address, send.attempt)
         finally:
+            replica.has_direct_waiter = False
             reading.cancel()
             stream.cancel()
 
