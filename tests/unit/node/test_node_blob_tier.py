@@ -27,6 +27,7 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Refused, StoreError, Unavailable
 from raftstorage.proto.tier import owner_key
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
+from raftstorage.proto.upkeep import TRUSTED_TIME_VARIABLE
 from ZODB.POSException import StorageError
 
 from tests.support.blob_tier import Site, run
@@ -109,6 +110,9 @@ def test_objects_are_deleted_only_after_two_sweeps_and_the_grace_period(site: Si
     site.age_sweeps(by_store=-3601, by_leader=3601)
     assert site.offload("--grace", "1h")["sweep"]["deleted"] == 0, "only the leader's clock has jumped"
     site.age_sweeps(by_store=7202, by_leader=3601)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(TRUSTED_TIME_VARIABLE, "0")
+        assert not site.offload("--grace", "1h", "--dry-run")["would_delete"], "the node trusts neither clock"
     before = site.files()
     doomed = site.offload("--grace", "1h", "--dry-run")["would_delete"]
     assert len(doomed) == 2 and site.files() == before
