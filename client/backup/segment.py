@@ -496,11 +496,12 @@ class Segment:
         except (ValueError, IndexError, KeyError) as error:
             raise self.corruption_error(str(error)) from None
 
-    def check(self) -> None:
+    def check(self, on_progress: Callable[[], object] = lambda: None) -> None:
         """Read the file and compare its checksum, without decompressing it."""
         total = hashlib.sha256()
         for data in self._stream():
             total.update(data)
+            on_progress()
         if total.hexdigest() != self._sha256:
             raise self.corruption_error("its checksum does not match the manifest")
 

@@ -26,6 +26,7 @@ from raftstorage.client.backup.manifest import (
     read_manifest,
 )
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing, Refused, Unavailable
+from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.tids import MAX_TID, Z64
 
 log = logging.getLogger(__name__)
@@ -66,7 +67,7 @@ def delete_files(archive: Archive, files: Iterable[File], *, are_own: bool = Fal
             if (after := _first_dependent_tid(file)) < verified_after:
                 for part in archive.manifest.parts:
                     if after < part.last <= verified_after:
-                        archive.segment(part).check()
+                        archive.segment(part).check(report_progress)
                 verified_after = after
             if _may_be_in_use(archive, file, published_at):
                 continue

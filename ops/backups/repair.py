@@ -21,7 +21,8 @@ from raftstorage.ops.backups.cleanup import read_old_parts
 from raftstorage.ops.backups.compaction import Slice, write_segment
 from raftstorage.ops.backups.source_site import check_history
 from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
-from raftstorage.proto.tids import MAX_TID, previous_tid
+from raftstorage.ops.supervision import report_progress
+from raftstorage.proto.tids import MAX_TID, Z64, previous_tid
 
 if TYPE_CHECKING:
     from raftstorage.client.cluster import Cluster
@@ -57,13 +58,14 @@ class FileCheck:
         intact = self._archive.manifest.without_segments(self.lost)
         return intact.latest_restorable(previous_tid(self._first_lost_blob))
 
-    def repair_all(self, *, reads_segments: bool = True) -> None:
+    def repair_all(self, *, reads_after: bytes = Z64) -> None:
         """Find the segments and blobs that are missing or corrupt, and rewrite them.
 
-        Blobs are compared only by their sizes. So are segments, unless `reads_segments` is set.
+        Blobs are compared only by their sizes. So are the segments that begin before the tid `reads_after`.
         """
         self._archive.refresh()
-        damaged = [part for part in self._archive.manifest.parts if self._is_damaged(part, reads_segments)]
+        parts = self._archive.manifest.parts
+        damaged = [part for part in parts if self._is_damaged(part, part.after >= reads_after)]
         self.pending |= {part.name: max(part.after, part.whole_from) for part in damaged}
         for part in damaged:
             self._rewrite_segment(part)
@@ -73,7 +75,7 @@ class FileCheck:
         if not reads_segment:
             return not self._exists(part.name, part.size)
         try:
-            self._archive.segment(part).check()
+            self._archive.segment(part).check(report_progress)
         except Unavailable:
             raise
         except DAMAGE_ERRORS:

@@ -13,7 +13,9 @@ In every cell, each point in time that the backup can read must be a state that 
 from __future__ import annotations
 
 import os
+import re
 from contextlib import closing, suppress
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -107,6 +109,12 @@ def test_the_table_has_every_command_and_every_state():
     }
     assert commands - exempt == {each.command for each in OPERATIONS.values()}, "add the command to the table"
     assert exempt <= commands
+
+
+def test_one_function_deletes_the_files_of_a_backup():
+    sources = Path(cleanup.__file__).parent.glob("*.py")
+    calls = [path.name for path in sources for _ in re.findall(r"store\.remove\(", path.read_text())]
+    assert calls == ["cleanup.py"]
 
 
 @pytest.fixture(scope="module")
