@@ -4,6 +4,7 @@ import pytest
 import transaction
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, UndoError
+from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, StillReferred, each
 
 from tests.unit.client.collections.invoices import Thing
@@ -279,3 +280,18 @@ def test_assigning_a_nested_list_conflicts_with_a_change_of_it(connection, other
     commit(winner)
     with pytest.raises(ConflictError):
         commit(loser)
+
+
+def test_a_replay_conflicts_if_an_undo_has_deleted_its_member(tmp_path):
+    with open_database(f"embedded:{tmp_path}") as db, db.connect(transaction.TransactionManager()) as connection:
+        things = connection.root.things = Collection(Thing, key="number", indexes=["value", each("tags")])
+        things.update(Thing(number=n, value=n) for n in range(3))
+        commit(connection)
+        member = things.add(Thing(number=9, value=9, tags=PersistentList()))
+        created = commit(connection)
+        member.value = 10
+        connection.savepoint()  # records are then sent in oid order, so the first conflict is in an index
+        db.undo(created)
+        with pytest.raises(ConflictError):
+            commit(connection)
+        connection.abort()
