@@ -232,7 +232,9 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
     latest = min(tmp_path.glob("CUT-*"))
     latest.write_bytes(latest.read_bytes().replace(b"shop", b"shoq"))
     assert "corrupt" in run("restore", tmp_path, "--all", "--dir", tmp_path / "all", status=1)
-    run("backup", tmp_path, "--from", nodes, "--all")
+    assert latest.name in run("backup", tmp_path, "--from", nodes, "--all", status=1)
+    assert latest.name in run("backup", "verify", tmp_path, status=1)
+    latest.unlink()
     run("backup", "verify", tmp_path)
 
 
