@@ -1,11 +1,13 @@
 """Transactions that change different records, although each affects the other's index entries."""
 
+from unittest.mock import Mock
+
 import pytest
 import transaction
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, UndoError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, StillReferred, each
+from raftstorage.client.collections import Collection, StillReferred, each, maintenance
 
 from tests.unit.client.collections.invoices import Thing
 
@@ -295,3 +297,25 @@ def test_a_replay_conflicts_if_an_undo_has_deleted_its_member(tmp_path):
         with pytest.raises(ConflictError):
             commit(connection)
         connection.abort()
+
+
+def test_a_second_replay_stores_a_counter_that_only_the_first_replay_left_out(db_address, monkeypatch):
+    def split_leaves(start):
+        rival.run(lambda other: other.root.things.update(Thing(number=start + n) for n in range(200)))
+
+    def choose(counters):
+        if counters[0]._p_jar.db() is rival:
+            return counters[-1]
+        if len(choices) == 2:  # during the first replay
+            split_leaves(1000)
+        return counters[choices.pop()]
+
+    choices = [0, 1, 0]
+    monkeypatch.setattr(maintenance, "random", Mock(choice=choose))
+    with open_database(db_address) as db, open_database(db_address) as rival:
+        rival.run(lambda other: setattr(other.root, "things", Collection(Thing, key="number")))
+        with db.transaction() as connection:
+            connection.root.things.add(Thing(number=5000))
+            split_leaves(0)
+        with db.transaction() as connection:
+            assert (choices, len(connection.root.things), connection.root.things.check()) == ([], 401, [])
