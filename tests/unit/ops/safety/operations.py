@@ -178,6 +178,13 @@ class Import(RestoreToDirectory, row="import"):
         return f"backup:{self.world.archive(SHOP).store.name}", "--to", f"embedded:{self.world.output}"
 
 
+class ImportOntoOtherData(Operation, row="import --to"):
+    """The target has transactions that the source lacks, so there is no right outcome but a refusal."""
+
+    def arguments(self):
+        return f"backup:{self.world.archive(SHOP).store.name}", "--to", self.world.address(SHOP)
+
+
 class Export(Operation, row="export"):
     uses_stores = False
 
@@ -252,7 +259,7 @@ class Pack(Operation, row="pack"):
     def check_done(self, name):
         with self.world.connect(name) as cluster:
             packed = SnapshotReader(cluster, cluster.read_point()).last_pack_tid()
-        assert (packed < self.world.tid(name, 1)) == self.world.is_clock_behind
+        assert packed > self.world.tid(name, 1)  # "0 days" means the latest state, whatever the clock says
         assert self.world.read(name) == self.world.current[name]
 
 
@@ -269,6 +276,34 @@ class PackNothing(Pack, row="pack --days=7"):
 
     def check_done(self, name):
         assert self.list_history() >= self.history
+
+
+class PackWithoutCollection(Pack, row="pack --no-collect"):
+    def arguments(self):
+        self.before = self.world.status(SHOP)
+        return *super().arguments(), "--no-collect"
+
+    def check_done(self, name):
+        status = self.world.status(name)
+        assert (status.last_tid, status.filled_to) == (self.before.last_tid, self.before.filled_to)
+        if status.filled_to:
+            assert self.world.tid(name, 1) < status.packed <= status.filled_to
+        else:
+            super().check_done(name)
+
+
+class ScheduledPack(PackWithoutCollection, row="pack --scheduled"):
+    """Skips a database that is being filled or is read-only."""
+
+    def arguments(self):
+        self.before = self.world.status(SHOP)
+        return self.world.nodes.addresses, "--days", "0", "--scheduled", "--collect-in", SHOP
+
+    def check_done(self, name):
+        if self.before.filled_to or self.before.followed.site:
+            assert self.world.status(name).packed == self.before.packed
+        else:
+            super().check_done(name)
 
 
 class Drop(Operation, row="database drop"):
@@ -326,6 +361,13 @@ class Promote(Operation, row="promote"):
 
     def check_refused(self, name):
         assert self.count_primaries(self.site) == 0
+
+
+class ForcedPromote(Promote, row="promote --force"):
+    """The primary site responds, so force must neither skip its fence nor promote an unfinished copy."""
+
+    def arguments(self):
+        return *super().arguments(), "--force"
 
 
 # ---- the blob store -------------------------------------------------------------------------------------------

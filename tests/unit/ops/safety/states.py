@@ -51,6 +51,24 @@ def being_filled(world):
         storage.tpc_finish(transaction)
 
 
+def being_filled_at_complete_state(world):
+    """A copy into `shop` has stopped after an unpacked transaction, which repeats the latest version."""
+    with closing(world.open_storage(world.address(SHOP))) as storage:
+        tid = next_tid(storage.lastTransaction())
+        data = storage.load(p64(0))[0]
+        storage.tpc_begin(transaction := TransactionMetaData(), tid)
+        storage.restore(p64(0), tid, data, "", None, transaction)
+        storage.tpc_vote(transaction)
+        world.versions[SHOP][storage.tpc_finish(transaction)] = world.current[SHOP]
+    yield
+
+
+def secondary_of_a_copy(world):
+    """The operation runs on a secondary site that has inherited that state."""
+    next(being_filled_at_complete_state(world))
+    yield from secondary(world)
+
+
 def diverged(world):
     """The node has gone back to a copy of its directory, so that `shop` has lost a transaction of its backup."""
     directory = world.nodes.options[1].directory
@@ -172,6 +190,8 @@ def wrong_clock(days, world):
 STATES = {
     "ordinary": State(ordinary),
     "filling": State(being_filled),
+    "copying": State(being_filled_at_complete_state),
+    "inherited": State(secondary_of_a_copy),
     "diverged": State(diverged),
     "in-place": State(restored_in_place),
     "secondary": State(secondary),

@@ -31,30 +31,34 @@ from tests.unit.ops.safety.states import STATES
 from tests.unit.ops.safety.world import NAMES, World
 
 TABLE = """
-                       | ordinary filling diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind
-backup make            | +        +       +-       +        +         +       +      +       +s      +    +      +      +     +
-backup make --keep     | +        +       s-       +        +         +       +      +       +s      +    +      +      +     +
-backup prune           | +        +       +        +        +         -       -      +-      +-      +    +      +      +     +
-backup prune --keep=7d | +        +       +        +        +         -       -      +-      +-      +    +      +      +     +
-backup try             | +        +       +        +        +         -       -      -       -       +    +      +      +     +
-unsubscribe            | +        +       +        +        -         +       +      +       +       +    +      +      +     +
-restore --dir          | +        +       +        +        +         -       -      -       -       +    +      +      +     +
-restore --all          | +        +       +        +        +         -       -      +-      +-      +    +      +      +     +
-follow                 | +        +       +        +        +         -       -      -       -       +    +      +      +     +
-import                 | +        +       +        +        +         -       -      -       -       +    +      +      +     +
-export                 | +        -       +        +        +         +       +      +       +       +    +      +      +     +
-recover                | +        +       +        +        +         +       +      +       +       +    +      +      +     +
-restore --in-place     | +        +       +        +        -         -       -      +       -       +    +      +      +     +
-revert                 | +        +       +        +        -         -       -      -       -       +    +      +      +     +
-undo                   | +        -       +        +        -         +       +      +       +       +    +      +      +     +
-pack                   | +        -       +        +        -         +       +      +       +       +    +      +      -     +
-pack --days=7          | +        -       +        +        -         +       +      +       +       +    +      +      -     +
-database drop          | +        +       +        +        +         +       +      +       +       +    +      +      +     +
-end-copy               | +        -       +        +        +         +       +      +       +       +    +      +      +     +
-promote                | +        -       +        +        +         +       +      +       +       +    +      +      +     +
-blobs offload          | +        +       +        +        +         +       +      +       +       +    -      +      +     +
-blobs repair           | +        +       +        +        +         -       -      -       -       +    +      +      +     +
-blobs adopt            | +        +       +        +        +         +       +      +       +       +    +      +      +     +
+                       | ordinary filling copying inherited diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind
+backup make            | +        +       +       +         +-       +        +         +       +      +       +s      +    +      +      +     +
+backup make --keep     | +        +       +       +         s-       +        +         +       +      +       +s      +    +      +      +     +
+backup prune           | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
+backup prune --keep=7d | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
+backup try             | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
+unsubscribe            | +        +       +       -         +        +        -         +       +      +       +       +    +      +      +     +
+restore --dir          | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
+restore --all          | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
+follow                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
+import                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
+import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -
+export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +
+recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
+restore --in-place     | +        +       +       -         +        +        -         -       -      +       -       +    +      +      +     +
+revert                 | +        +       +       -         +        +        -         -       -      -       -       +    +      +      +     +
+undo                   | +        -       +       -         +        +        -         +       +      +       +       +    +      +      +     +
+pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
+pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
+pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +
+pack --scheduled       | +        +       +       +         +        +        +         +       +      +       +       +    +      +      -     +
+database drop          | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
+end-copy               | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +
+promote                | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +
+promote --force        | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +
+blobs offload          | +        +       +       +         +        +        +         +       +      +       +       +    -      +      +     +
+blobs repair           | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
+blobs adopt            | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
 """  # noqa: E501
 #: The cells that run without --thorough.
 QUICK = {
@@ -69,6 +73,7 @@ QUICK = {
     ("restore --in-place", "secondary"),
     ("export", "filling"),
     ("pack", "filling"),
+    ("promote --force", "inherited"),
 }
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {

@@ -57,7 +57,7 @@ class World(ExitStack):
         saved: The latest version of each database in the backup.
         output: A path that does not exist, for what an operation creates.
         needs_history: A damaged backup has no later point in time than version 1, so no prune may drop anything.
-        is_clock_behind: By the clock of the commands, no history is old enough for a prune or a pack.
+        is_clock_behind: By the clock of the commands, no history is old enough for a prune.
         proxy: The `ObjectStore` in front of the bucket, or None.
     """
 
