@@ -52,7 +52,7 @@ _MAX_BATCH_BYTES, _CACHE_SHARE_DIVISOR = 512 << 10, 50
 _BATCH_WAIT_SECONDS = 1.0
 #: Maximum number of references that a scan examines to build one batch.
 _MAX_REFERENCES_PER_STEP = 4 * MAX_BATCH_OBJECTS
-#: Maximum number of requests that one explicit prefetch has in flight.
+#: Maximum number of requests that an explicit prefetch has in flight.
 _MAX_PREFETCH_REQUESTS = 4
 #: Maximum number of classes that a scan descends into.
 _MAX_SCAN_CLASSES = 32

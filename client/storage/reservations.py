@@ -81,6 +81,7 @@ class Reservation:
         self.acquired_at = time.monotonic()
         self._contender: ref[object] | None = None
         self._hold_seconds = choose_hold_seconds(attempt.longest_seconds)
+        self._has_stopped_waiting = False
         self._id = os.urandom(16)
         self._pid = os.getpid()
 
@@ -118,18 +119,20 @@ class Reservation:
             checked=[oid for oid, is_written in objects.items() if not is_written],
             ticket=self.ticket,
             hold_ms=int(self._hold_seconds * 1000),
-            attempt_ms=0 if for_vote else int(min(self.attempt.latest_seconds, MAX_HOLD_SECONDS) * 1000),
+            attempt_ms=int(min(self.attempt.latest_seconds, MAX_HOLD_SECONDS) * 1000),
             queue_only=queue_only,
             for_vote=for_vote,
         )
         if waiting_threads.has_several_threads():
             request.stall_ms = int(waiting_threads.STALL_SECONDS * 1000)
         with suppress(ClusterError):
-            while True:
+            reserved = pb.Reserved()
+            while not self._has_stopped_waiting:
                 request.wait_ms = max(0, int((deadline - time.monotonic()) * 1000))
                 reserved = cluster.start(reserve_flow(cluster.context, request)).wait(None)[0].reserved
-                if not reserved.is_stalled or waiting_threads.must_stop_waiting(_is_backing_off):
+                if not reserved.is_stalled:
                     break
+                self._has_stopped_waiting = waiting_threads.must_stop_waiting(_is_backing_off)
                 request.ticket = reserved.ticket
             if reserved.ticket and not reserved.is_stalled:
                 self.ticket = reserved.ticket
@@ -208,10 +211,11 @@ def find_observer() -> RequestObserver | None:
     return _observers.get(_current_contender()) if _observers else None
 
 
-def count_lost_attempts() -> int:
-    """Return how many attempts the contender's current transaction has lost."""
+def describe_attempt(objects: Mapping[Cluster, Objects], began_at: float, ended_at: float) -> Attempt:
+    """Describe the contender's running attempt. Its wait for a reservation does not count as running."""
     held = _held.get(_current_contender())
-    return 0 if held is None else held.attempt.lost_count
+    seconds = max(0.0, ended_at - (began_at if held is None else max(began_at, held.acquired_at)))
+    return Attempt(objects, seconds, seconds, 0 if held is None else held.attempt.lost_count)
 
 
 def holds_reservation(contender: object) -> bool:
@@ -278,7 +282,7 @@ def reserve_for_retry(cluster: Cluster) -> Reservation | None:
         reservation.acquire()
         reservation.bind_to_contender()
     if held is not None and held.objects.keys() - {cluster}:
-        try:  # the commits that were waited for in another database may have changed this one, too
+        try:  # the commits that were waited for in another database may have changed `cluster` too
             with suppress(ClusterError):
                 cluster.deliver_latest(DELIVERY_TIMEOUT_SECONDS)
         except BaseException:

@@ -13,7 +13,7 @@ from typing import Protocol
 from raftstorage.proto import LAST_TICKET
 
 from ..zodb import stack
-from .reservations import Attempt, Reservation, count_lost_attempts, is_blocking_a_holder
+from .reservations import Reservation, describe_attempt, is_blocking_a_holder
 from .tpc import Phase, VotedTransaction
 
 #: Data managers that hold no lock between `tpc_begin` and `tpc_finish`, by module and class name.
@@ -49,8 +49,8 @@ def wait_for_turn(commits: Sequence[tuple[CommitLock, Phase]], ticket: int) -> N
     if any(each.turn is not None for each in transactions) or not _holds_only_commit_locks(commits):
         return
     objects = {each.storage.cluster: each.list_existing_objects() for each in transactions}
-    seconds = max(each.committing_since - each.began_at for each in transactions)
-    turn = Reservation(Attempt(objects, seconds, lost_count=count_lost_attempts()))
+    began_at = min(each.began_at for each in transactions)
+    turn = Reservation(describe_attempt(objects, began_at, transactions[0].committing_since))
     turn.ticket = 0 if ticket == LAST_TICKET else ticket
     votes = [phase for _, phase in commits if isinstance(phase, VotedTransaction)]
     for vote in votes:

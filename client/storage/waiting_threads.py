@@ -17,12 +17,15 @@ from weakref import ref
 #: A holder has stalled the queue once it has held its objects for this long. With the rest of the request that
 #: stops waiting, a reader then waits for about a second.
 STALL_SECONDS = 0.8
+#: The queue of the preferred thread may not be stalled. Another thread stops waiting this much later.
+HANDOVER_SECONDS = 0.25
 #: A thread counts as part of the pool for this long after it has used a storage.
 RECENT_USE_SECONDS = 10.0
 
 # Both dictionaries are only changed and copied in single operations, so they need no lock.
 _last_use: dict[ref[threading.Thread], float] = {}
 _ranks: dict[threading.Thread, tuple[float, ...]] = {}  # of the waiting threads
+_state = threading.local()  # `blocked_since`: from when this thread has seen the whole pool wait
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_last_use.clear)
     os.register_at_fork(after_in_child=_ranks.clear)
@@ -55,6 +58,7 @@ def waiting(*, for_vote: bool, lost_attempts: int) -> Iterator[None]:
     """
     thread = threading.current_thread()
     try:
+        _state.blocked_since = None
         _ranks[thread] = for_vote, -lost_attempts, time.monotonic()
         yield
     finally:
@@ -71,8 +75,12 @@ def must_stop_waiting(is_backing_off: Callable[[threading.Thread], bool]) -> boo
     `is_backing_off` says whether a thread is in a long sleep before its retry, in which it serves nobody either.
     """
     pool, ranks = _list_pool(), _ranks.copy()
-    return (
-        len(pool) > 1
-        and all(each in ranks or is_backing_off(each) for each in pool)
-        and max(ranks, key=ranks.__getitem__) is threading.current_thread()
-    )
+    if len(pool) < 2 or not all(each in ranks or is_backing_off(each) for each in pool):
+        _state.blocked_since = None
+        return False
+    now, preferred = time.monotonic(), max(ranks, key=ranks.__getitem__)
+    since: float = _state.blocked_since or now
+    _state.blocked_since = since
+    if preferred is not threading.current_thread() and now - since < HANDOVER_SECONDS:
+        return False
+    return _ranks.pop(threading.current_thread(), None) is not None  # the other threads must now keep waiting

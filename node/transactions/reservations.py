@@ -29,6 +29,11 @@ MAX_RESERVATIONS = Amount(1000, 24 << 20)
 OID_OVERHEAD_BYTES = 120
 #: A reservation stays queued for at most this multiple of the longest time for which objects may be held.
 MAX_WAIT_FACTOR = 3
+#: A holder is slow if its attempt takes this many times as long as the waiter's. Transactions of similar length
+#: must not override each other, or some would run out of attempts.
+SLOW_HOLDER_FACTOR = 3
+#: Only this many of the oldest slow holders are examined, which bounds the work of a tick.
+MAX_SLOW_HOLDERS = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +58,7 @@ class _Reservation:
     Attributes:
         bit: A power of two that no other reservation in the queue has.
         deadline: When the reservation is removed, whether it is queued or holding.
+        attempt_seconds: See `Reserve.attempt_ms`.
         stall_seconds: See `Reserve.stall_ms`.
         held_since: When the reservation began to hold its objects.
         reply: Responds to the request that is waiting for the grant, if there is such a request.
@@ -72,6 +78,7 @@ class _Reservation:
     deadline: float
     reply: Reply | None = None
     is_holding: bool = False
+    attempt_seconds: float = 0.0
     stall_seconds: float = 0.0
     held_since: float = 0.0
     blockers: int = 0
@@ -128,7 +135,7 @@ class ReservationQueue:
         """Queue a reservation for session `owner`, or wait for the grant of one that was only queued."""
         entry = self.entries.get(request.id)
         # An attempt that outlasts its hold would stop the other writers, and then lose against them.
-        can_win = request.attempt_ms / 1000 < self._policy.max_hold_seconds
+        can_win = (0 if request.for_vote else request.attempt_ms / 1000) < self._policy.max_hold_seconds
         if is_new := entry is None and can_win and not self._usage.reaches(MAX_RESERVATIONS):
             entry = self._add(owner, request, now)
         if entry is None or entry.owner is not owner or entry.reply is not None or entry.is_holding:
@@ -184,20 +191,22 @@ class ReservationQueue:
         self._report_stalls(self.entries.values(), now)
 
     def _report_stalls(self, waiters: Collection[_Reservation], now: float) -> None:
-        """Respond to the `waiters` that one holder has blocked for their `stall_seconds`. They stay queued."""
-        shortest = min((each.stall_seconds for each in waiters if each.reply and each.stall_seconds), default=0)
-        if not shortest:
+        """Respond to the `waiters` that a slow holder has blocked for `stall_seconds`. They stay queued."""
+        if not (asking := [each for each in waiters if each.reply is not None and each.stall_seconds]):
             return
-        slow_bits = sum(
-            each.bit for each in self.entries.values() if each.is_holding and now - each.held_since >= shortest
-        )
-        for entry in sorted(self.entries.values(), key=lambda each: each.ticket) if slow_bits else ():
-            if entry.blockers & slow_bits:
-                slow_bits |= entry.bit  # whoever waits for this entry also waits for the holder
-        for entry in waiters:
-            if entry.reply is not None and entry.stall_seconds and entry.blockers & slow_bits:
-                reply, entry.reply = entry.reply, None
-                reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket, is_stalled=True)))
+        shortest = min(each.stall_seconds for each in asking)
+        holders = [each for each in self.entries.values() if each.is_holding and now - each.held_since >= shortest]
+        in_order = sorted(self.entries.values(), key=lambda each: each.ticket) if holders else []
+        for holder in holders[:MAX_SLOW_HOLDERS]:
+            held_seconds, bits = now - holder.held_since, holder.bit
+            for entry in in_order:
+                if entry.blockers & bits:
+                    bits |= entry.bit  # whoever waits for this entry also waits for the holder
+            for entry in asking:
+                is_slow = max(held_seconds, holder.attempt_seconds) >= SLOW_HOLDER_FACTOR * entry.attempt_seconds
+                if entry.reply and entry.blockers & bits and held_seconds >= entry.stall_seconds and is_slow:
+                    reply, entry.reply = entry.reply, None
+                    reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket, is_stalled=True)))
 
     def on_session_closed(self, owner: object, now: float) -> None:
         self._remove([each for each in self.entries.values() if each.owner is owner], now)
@@ -222,6 +231,7 @@ class ReservationQueue:
             frozenset(request.checked),
             request.for_vote,
             hold_seconds=min(request.hold_ms / 1000, limit),
+            attempt_seconds=request.attempt_ms / 1000,
             queued_at=now,
             bit=~used_bits & (used_bits + 1),  # the lowest free bit
             deadline=now + min(request.wait_ms / 1000, MAX_WAIT_FACTOR * limit),

@@ -406,6 +406,8 @@ def test_retry_does_not_wait_after_it_has_read_another_kind_of_storage(site):
 def stalls_at_once(monkeypatch):
     """Every holder counts as slow, and only the threads that use a storage from now on count as the pool."""
     monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 0.001)
+    monkeypatch.setattr("raftstorage.node.transactions.reservations.SLOW_HOLDER_FACTOR", 0)
+    monkeypatch.setattr(waiting_threads, "HANDOVER_SECONDS", 600)
     monkeypatch.setattr(waiting_threads, "RECENT_USE_SECONDS", 600)
     return waiting_threads._last_use.clear
 

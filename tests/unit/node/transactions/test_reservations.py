@@ -299,3 +299,15 @@ def test_stall_is_reported_only_behind_one_slow_holder():
     assert again.state == "waiting"
     leader.release(second)
     assert (again.state, again.ticket, patient.state) == ("granted", direct.ticket, "waiting")
+
+
+@pytest.mark.parametrize(
+    ("holder_ms", "now", "is_stalled"),
+    [(1000, 1.4, False), (1000, 1.5, True), (5000, 0.7, False), (5000, 0.8, True)],
+)
+def test_holder_is_slow_only_if_it_takes_much_longer_than_the_waiter(holder_ms, now, is_stalled):
+    leader = Leader()
+    leader.reserve("a", attempt_ms=holder_ms)
+    waiter = leader.reserve("a", attempt_ms=500, stall_ms=800)
+    leader.queue.tick(now)
+    assert [each.reserved.is_stalled for each in waiter.events] == [True] * is_stalled
