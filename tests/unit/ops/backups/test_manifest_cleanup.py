@@ -49,8 +49,8 @@ class Job:
                 file.write(data)
         self.run()
 
-    def age_files(self):
-        for path in self.location.rglob("*"):
+    def age_files(self, paths=None):
+        for path in paths or self.location.rglob("*"):
             os.utime(path, (path.stat().st_mtime - DAY,) * 2)
 
     def latest_manifest(self):
@@ -210,9 +210,9 @@ def test_no_segment_is_deleted_while_one_of_several_is_lost(job, monkeypatch):
 @pytest.mark.parametrize("error", [Unavailable, Missing])
 def test_cleanup_spares_the_segments_of_an_old_manifest_unless_it_is_lost(job, monkeypatch, error):
     job.store_document(b"first")
-    job.age_files()
-    old = job.latest_manifest().name
+    old, earlier = job.latest_manifest().name, list(job.location.rglob("*"))
     job.prune()
+    job.age_files(earlier)
     archive, segments = job.open(), set(job.location.glob("segments/*"))
     stream = DirectoryStore.stream
 

@@ -154,7 +154,9 @@ class Model:
                 BackupStorage(self.location, at=self.expired[-1].tid)
 
     def check_restores(self, state):
-        with open_database(f"backup:{self.location}?at={format_tid_time(state.tid)}") as db:
+        # A reader whose clock is behind sees tids in the future, and may refuse a time.
+        at = state.tid.hex() if self.clock.error < 0 else format_tid_time(state.tid)
+        with open_database(f"backup:{self.location}?at={at}") as db:
             assert db.storage.lastTransaction() == state.tid
             assert read_documents(db) == state.documents
 
