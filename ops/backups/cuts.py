@@ -117,7 +117,7 @@ class Cut:
 
     @property
     def members(self) -> set[tuple[str, str, str]]:
-        """The id, name and backup of each database. A later cut with the same members makes this one obsolete."""
+        """The id, name and backup of each database. A successor with the same members makes a cut obsolete."""
         return {(each.id, each.name, each.backup) for each in self.databases}
 
 
