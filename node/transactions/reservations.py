@@ -29,9 +29,9 @@ MAX_RESERVATIONS = Amount(1000, 24 << 20)
 OID_OVERHEAD_BYTES = 120
 #: A reservation stays queued for at most this multiple of the longest time for which objects may be held.
 MAX_WAIT_FACTOR = 3
-#: A holder is slow if its attempt takes this many times as long as the waiter's. Transactions of similar length
-#: must not override each other, or some would run out of attempts.
-SLOW_HOLDER_FACTOR = 3
+#: A holder is slow if its attempt takes this many times as long as the waiter's, and at least this long.
+#: Ordinary requests must not override each other, or some would run out of attempts.
+SLOW_HOLDER_FACTOR, MIN_SLOW_HOLDER_SECONDS = 3, 1.5
 #: Only this many of the oldest slow holders are examined, which bounds the work of a tick.
 MAX_SLOW_HOLDERS = 16
 
@@ -203,7 +203,8 @@ class ReservationQueue:
                 if entry.blockers & bits:
                     bits |= entry.bit  # whoever waits for this entry also waits for the holder
             for entry in asking:
-                is_slow = max(held_seconds, holder.attempt_seconds) >= SLOW_HOLDER_FACTOR * entry.attempt_seconds
+                limit = max(SLOW_HOLDER_FACTOR * entry.attempt_seconds, MIN_SLOW_HOLDER_SECONDS)
+                is_slow = max(held_seconds, holder.attempt_seconds) >= limit
                 if entry.reply and entry.blockers & bits and held_seconds >= entry.stall_seconds and is_slow:
                     reply, entry.reply = entry.reply, None
                     reply(pb.Event(reserved=pb.Reserved(ticket=entry.ticket, is_stalled=True)))

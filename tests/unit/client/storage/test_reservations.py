@@ -407,6 +407,7 @@ def stalls_at_once(monkeypatch):
     """Every holder counts as slow, and only the threads that use a storage from now on count as the pool."""
     monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 0.001)
     monkeypatch.setattr("raftstorage.node.transactions.reservations.SLOW_HOLDER_FACTOR", 0)
+    monkeypatch.setattr("raftstorage.node.transactions.reservations.MIN_SLOW_HOLDER_SECONDS", 0)
     monkeypatch.setattr(waiting_threads, "HANDOVER_SECONDS", 600)
     monkeypatch.setattr(waiting_threads, "RECENT_USE_SECONDS", 600)
     return waiting_threads._last_use.clear

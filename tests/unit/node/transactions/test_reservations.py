@@ -284,7 +284,7 @@ def test_attempt_that_outlasts_the_longest_hold_is_refused(attempt_ms, state):
 
 def test_stall_is_reported_only_behind_one_slow_holder():
     leader = Leader()
-    first, second = leader.reserve("a"), leader.reserve("a")
+    first, second = leader.reserve("a", attempt_ms=5000), leader.reserve("a", attempt_ms=5000)
     direct, indirect = leader.reserve("ab", stall_ms=800), leader.reserve("b", stall_ms=800)
     patient = leader.reserve("a")
     leader.now = 0.7
@@ -308,6 +308,7 @@ def test_stall_is_reported_only_behind_one_slow_holder():
 def test_holder_is_slow_only_if_it_takes_much_longer_than_the_waiter(holder_ms, now, is_stalled):
     leader = Leader()
     leader.reserve("a", attempt_ms=holder_ms)
-    waiter = leader.reserve("a", attempt_ms=500, stall_ms=800)
+    waiter, peer = (leader.reserve("a", attempt_ms=ms, stall_ms=800) for ms in (100, holder_ms))
     leader.queue.tick(now)
     assert [each.reserved.is_stalled for each in waiter.events] == [True] * is_stalled
+    assert not peer.events
