@@ -8,7 +8,7 @@ from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, each
+from raftstorage.client.collections import Collection, each, load_jsonl
 from raftstorage.client.objects import index_update
 
 from tests.unit.client.collections.invoices import Thing
@@ -39,6 +39,7 @@ FLUSHES = {
     "export": lambda connection: connection.export(connection.root.scraps, io.BytesIO()),
     "copy": lambda connection: connection.copy(connection.root.scraps),
     "revert": revert,
+    "load": lambda connection: load_jsonl(connection.root.scraps, io.StringIO('{"n": 1}'), types={"n": int}),
 }
 #: How to create a value that has a plain list, and how to get the list.
 SHAPES = {
