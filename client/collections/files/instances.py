@@ -57,13 +57,10 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
     return made
 
 
-def update_attribute(
-    obj: Any, name: str, value: Any, format_value: Formatter, prepare: Callable[[], None]
-) -> None:
+def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -> None:
     """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot.
 
     A dump omits time zones, identities and undeclared types. Whatever it would write the same is therefore kept.
-    `prepare` is called before the assignment.
     """
     cls: type = type(obj)
     held = getattr(obj, name, _MISSING)
@@ -74,7 +71,6 @@ def update_attribute(
             "row, put that row first"
         )
     if (conformed := _conform(value, held, format_value)) is not held:
-        prepare()
         try:
             setattr(obj, name, conformed)
         except AttributeError as error:

@@ -57,7 +57,8 @@ def test_containers_keep_the_types_that_the_constructor_gave_them(connection):
     before = connection.db().storage.lastTransaction()
     load_jsonl(tasks, io.StringIO(TASKS.replace("x", "z")), references={"needs": tasks}, update=True)
     connection.transaction_manager.commit()
-    assert connection.db().storage.lastTransaction() == before
+    later = [each for each in connection.db().storage.iterator(before) if each.tid > before]
+    assert [record for each in later for record in each] == []
 
 
 class User(Persistent):
