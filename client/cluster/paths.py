@@ -39,10 +39,11 @@ Dial = Callable[[Path], AbstractAsyncContextManager[Stream]]
 class PathProbe:
     """One search for a path that carries full-sized packets both ways.
 
-    `hello` returns the client's handshake message. The search ends after `timeout` seconds.
+    `hello` returns the client's handshake message. The search ends after `timeout` seconds. If `node_id` is set, a
+    path counts only if that node accepts the session.
     """
 
-    def __init__(self, dial: Dial, hello: Callable[[], pb.Hello], timeout: float) -> None:
+    def __init__(self, dial: Dial, hello: Callable[[], pb.Hello], timeout: float, node_id: int = 0) -> None:
         #: How long the node took to respond on the path that was found.
         self.seconds = 0.0
         #: The first path on which the node completed a handshake, even if the path then lost the ping.
@@ -52,6 +53,7 @@ class PathProbe:
         self._dial = dial
         self._hello = hello
         self._timeout = timeout
+        self._node_id = node_id
 
     async def find(self, paths: Sequence[Path]) -> Path | None:
         """Return the first path that works, or None. Earlier paths are preferred."""
@@ -68,6 +70,8 @@ class PathProbe:
                 started = clock()
                 try:
                     welcome = (await _call(stream, pb.Request(id=1, hello=hello))).welcome
+                    if self._node_id and welcome.node_id != self._node_id:
+                        raise EOFError(f"node {self._node_id} has not accepted the session")
                     self.lossy_path = self.lossy_path or path
                     if welcome.pings:
                         await _call(stream, pb.Request(id=2, ping=FULL_SIZE_PING))

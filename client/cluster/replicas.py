@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,7 +46,7 @@ from .loop import Result
 from .metrics import ConnectionStats, Metrics
 from .paths import Dial
 from .runner import FlowRunner, abort_flow
-from .session import REFUSALS, Connection, Redirect, dial
+from .session import MAX_REPEATED_RELEASES, REFUSALS, Connection, Redirect, dial
 from .site_watcher import OtherSite, SiteWatcher
 
 log = logging.getLogger(__name__)
@@ -125,6 +126,7 @@ class Replicas:
         self._changed = changed
         self._checked = checked
         self._runners: dict[FlowRunner, None] = {}  # an ordered set, oldest first
+        self._lost_releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)
         self._closing: set[asyncio.Task[None]] = set()
         self._checker: asyncio.TimerHandle | None = None
         self._started = False  # whether the invalidation queue has its starting tid
@@ -223,7 +225,13 @@ class Replicas:
     def _connect(self, address: str) -> None:
         environment, routes = self._environment, partial(list_routes, self.table)
         connection = Connection(
-            self.table.add(address), self, environment.random, self._loop, environment.dial, routes
+            self.table.add(address),
+            self,
+            environment.random,
+            self._loop,
+            environment.dial,
+            routes,
+            self._lost_releases,
         )
         self.connections[address] = connection
         connection.start()

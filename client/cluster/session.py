@@ -124,7 +124,9 @@ async def dial(address: str | Route, access: Access | None = None) -> AsyncItera
 class Connection:
     """The session stream to `replica`, with automatic reconnection.
 
-    `routes` lists the routes to a replica through relays. Call the methods only on the event loop thread.
+    `routes` lists the routes to a replica through relays. `releases` holds the lost aborts and releases until the
+    next stream to the leader. A client's connections share it, because a load balancer's address may lead to
+    another node by then. Call the methods only on the event loop thread.
     """
 
     def __init__(
@@ -135,6 +137,7 @@ class Connection:
         loop: asyncio.AbstractEventLoop,
         dial: Dial,
         routes: Callable[[Replica], Sequence[Route]] = lambda replica: (),
+        releases: deque[Call] | None = None,
     ) -> None:
         self.replica = replica
         self.after_tid = b""  # the tid in the latest Hello, or the tid of a rollback since then
@@ -164,7 +167,7 @@ class Connection:
         self._searches = SearchSchedule()
         self._holds: SessionHolds | None = None  # tracked only while the stream is relayed
         self._is_direct_usable = False  # the stream is relayed, but a direct connection has responded
-        self._releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)  # to send on the next stream
+        self._releases = deque(maxlen=MAX_REPEATED_RELEASES) if releases is None else releases
         self._accepts_pings = False
         self._is_send_stalled = False
         self._direct_probe_at = 0.0  # when a blocked direct stream last caused a probe
@@ -234,7 +237,7 @@ class Connection:
             callback(response)
 
     def _repeat_if_lost(self, call: Call, response: pb.Event | None) -> None:
-        """Repeat an abort or release on the next stream. A node that misses the loss keeps the session's locks."""
+        """Repeat an abort or release on the next stream. A leader that misses the loss keeps the locks."""
         if response is None:
             self._releases.append(call)
 
@@ -329,8 +332,8 @@ class Connection:
         if self._probe_task is not None:
             self._probe_task.cancel()
 
-    def _create_probe(self) -> PathProbe:
-        return PathProbe(self._dial, self._owner.hello, self._handshake_timeout)
+    def _create_probe(self, node_id: int = 0) -> PathProbe:
+        return PathProbe(self._dial, self._owner.hello, self._handshake_timeout, node_id)
 
     async def _replace_dead_connection(self) -> None:
         """Reconnect if the node responds on a new connection, which shows that the current connection is dead."""
@@ -356,7 +359,9 @@ class Connection:
             self.replica.relay_error = f"{relay}: {_describe_cause(error, relay)}"
 
     async def _find_direct_path(self) -> None:
-        self._is_direct_usable = await self._create_probe().find([self.replica.address]) is not None
+        # From the client's network, a member's address may lead to another node or cluster.
+        probe = self._create_probe(self.replica.node_id)
+        self._is_direct_usable = await probe.find([self.replica.address]) is not None
         self._searches.restart(self._loop.time(), RETURN_AFTER_SECONDS)
         if self._is_direct_usable:
             self._return_to_direct()
@@ -536,9 +541,9 @@ class Connection:
             raise
         self._stop_search()
         self._searches.restart(self._loop.time(), RETURN_AFTER_SECONDS)
-        releases = [self._releases.popleft() for _ in range(len(self._releases))]
-        for call in releases:
-            self.send(call, None)
+        if first.welcome.leader.node_id == first.welcome.node_id:
+            for call in [self._releases.popleft() for _ in range(len(self._releases))]:
+                self.send(call, None)
         if route is not None:
             log.info("connected to the node at %s through %s", self.replica.address, route.relay)
         elif isinstance(stream, ClientCall) and first.welcome.session and self.replica.connected:

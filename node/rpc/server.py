@@ -12,6 +12,7 @@ import os
 import re
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, copy_context
@@ -61,6 +62,8 @@ Guard = Callable[[str, "ServerCall", Callable[[], Awaitable[None]]], Awaitable[N
 HELLO_TIMEOUT_SECONDS = 5.0
 #: How long closing a stream waits for an in-flight write.
 WRITE_TIMEOUT_SECONDS = 1.0
+#: How often a call is notified that its request is still arriving.
+PROGRESS_INTERVAL_SECONDS = 0.5
 #: The number of hosts for which the server remembers that their certificate was outside its validity period.
 MAX_VALIDITY_ERRORS = 64
 
@@ -91,7 +94,16 @@ class ServerCall(Call):
         self.queued_bytes: Callable[[], int] = lambda: 0
         #: Set if the last certificate that was rejected from the caller's host was outside its validity period.
         self.validity_error = ""
+        #: Called periodically while a large request arrives slowly.
+        self.on_slow_request: Callable[[], object] = lambda: None
+        self._was_receiving = False
         self._peer = peer
+
+    def check_progress(self) -> None:
+        """Call `on_slow_request` if a request was incomplete at the previous check too."""
+        was_receiving, self._was_receiving = self._was_receiving, bool(self.stream.partial_bytes)
+        if was_receiving and self._was_receiving:
+            self.on_slow_request()
 
     def buffered_bytes(self) -> int:
         """Return the size of the unhandled requests, and of the responses that wait for the caller to read."""
@@ -506,6 +518,7 @@ class _ServerConnection(Connection):
             wire, lambda connection, stream, headers: server.start_call(connection, stream, headers, peer)
         )
         self._server = server
+        self._next_progress_check = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._server.add_connection(self)
@@ -517,6 +530,11 @@ class _ServerConnection(Connection):
 
     def on_buffered(self, size: int) -> None:
         self._server.tenants.record_buffered(size)
+        if (now := time.monotonic()) >= self._next_progress_check:
+            self._next_progress_check = now + PROGRESS_INTERVAL_SECONDS
+            for stream in tuple(self.http2.streams.values()):
+                if isinstance(stream.call, ServerCall):
+                    stream.call.check_progress()
 
 
 def _is_grpc(headers: Headers) -> bool:

@@ -495,6 +495,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         session.client.address = self._origin(context)
         if isinstance(batches, ServerCall):
             batches.queued_bytes = lambda: session.queued.bytes
+            # Behind a proxy or a relay, the client's kernel cannot tell a slow upload from a dead connection.
+            batches.on_slow_request = lambda: session.handshake_done and session.try_send(b"")
             if has_role(session.caller.roles, "writer"):
                 batches.stream.max_message_bytes = batch_size_limit(self._limits, self._level())
         handler = asyncio.current_task()
