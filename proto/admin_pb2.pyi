@@ -571,7 +571,7 @@ class Transfer(_message.Message):
     def __init__(self, bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
 class PeerStatus(_message.Message):
-    __slots__ = ("node_id", "address", "connected", "match_index", "state", "member_role", "lag_entries", "lag_transactions", "lag_bytes", "lag_seconds", "problem", "stall_seconds")
+    __slots__ = ("node_id", "address", "connected", "match_index", "state", "member_role", "lag_entries", "lag_transactions", "lag_bytes", "lag_seconds", "problem", "stall_seconds", "instance")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_FIELD_NUMBER: _ClassVar[int]
@@ -584,6 +584,7 @@ class PeerStatus(_message.Message):
     LAG_SECONDS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     STALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     connected: bool
@@ -596,7 +597,8 @@ class PeerStatus(_message.Message):
     lag_seconds: float
     problem: str
     stall_seconds: float
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., connected: _Optional[bool] = ..., match_index: _Optional[int] = ..., state: _Optional[str] = ..., member_role: _Optional[str] = ..., lag_entries: _Optional[int] = ..., lag_transactions: _Optional[int] = ..., lag_bytes: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., stall_seconds: _Optional[float] = ...) -> None: ...
+    instance: str
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., connected: _Optional[bool] = ..., match_index: _Optional[int] = ..., state: _Optional[str] = ..., member_role: _Optional[str] = ..., lag_entries: _Optional[int] = ..., lag_transactions: _Optional[int] = ..., lag_bytes: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., stall_seconds: _Optional[float] = ..., instance: _Optional[str] = ...) -> None: ...
 
 class ConnectionProblem(_message.Message):
     __slots__ = ("text", "node_id", "is_refusal")

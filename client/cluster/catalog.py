@@ -18,8 +18,7 @@ from raftstorage.proto.transport.channels import (
     CommandAccess,
     describe_rpc_error,
 )
-from raftstorage.proto.transport.forwarder import member_channel, record_routes
-from raftstorage.proto.transport.relay import Route
+from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
 
 from .addresses import parse_location
 
@@ -69,7 +68,7 @@ class Catalog:
     def __init__(
         self, addresses: str | Iterable[str], access: CommandAccess = None, timeout: float = 30.0
     ) -> None:
-        self._addresses = [*parse_location(addresses)[0]]
+        self._addresses = parse_location(addresses)[0]
         self._access = access
         self._timeout = timeout
 
@@ -127,22 +126,27 @@ class Catalog:
         deadline = time.monotonic() + self._timeout
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         may_have_changed = was_denied = False
+        addresses = [*self._addresses]
+        leaders: dict[str, ReportedMember] = {}  # by advertised address
         while True:
-            for address in self._addresses:  # `_add_leader` extends the list during the loop
+            for address in addresses:  # a reported leader is added during the loop
                 timeout = min(ATTEMPT_TIMEOUT_SECONDS, max(RETRY_SECONDS, deadline - time.monotonic()))
-                with member_channel(address, _CHANNEL_OPTIONS, self._access) as channel:
-                    stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-                    was_sent = False
-                    try:
-                        members = self._add_leader(stub, address, timeout)
+                was_sent = False
+                try:
+                    with member_channel(address, leaders.get(address), _CHANNEL_OPTIONS, self._access) as channel:
+                        stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+                        # A failure here shows that the node is unreachable, before a change is sent to it.
+                        members = stub.Members(pb.MembersRequest(), timeout=timeout)
+                        leaders |= self._find_leader(members, address)
+                        addresses += leaders.keys() - {*addresses}
                         if has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
                             errors[address] = _TOO_OLD_FOR_QUOTAS
                             continue
                         was_sent = True
                         reply: pb.DatabasesReply = getattr(stub, method)(request, timeout=timeout)
                         return reply
-                    except grpc.RpcError as error:
-                        code, details = errors[address] = describe_rpc_error(error, address, self._access)
+                except grpc.RpcError as error:
+                    code, details = errors[address] = describe_rpc_error(error, address, self._access)
                 if was_sent:
                     _raise_if_refused(address, code, details)
                     may_have_changed |= is_change and code is not grpc.StatusCode.FAILED_PRECONDITION
@@ -164,20 +168,16 @@ class Catalog:
             was_denied = is_denied
             time.sleep(RETRY_SECONDS)
 
-    def _add_leader(self, stub: Any, address: str, timeout: float) -> pb.MembersReply:
-        """Return a node's member list, and add the leader's address, which may not be among the given addresses.
-
-        A failure of this call also shows that the node is unreachable before a change is sent to it.
-        """
-        reply: pb.MembersReply = stub.Members(pb.MembersRequest(), timeout=timeout)
+    def _find_leader(self, reply: pb.MembersReply, address: str) -> dict[str, ReportedMember]:
+        """Return by its address the leader that the node at `address` has reported, unless it is that node."""
         for member in reply.members:
             if member.node_id == reply.leader_id and member.address != address:
                 with suppress(ValueError):  # the member has no valid address
                     (leader,) = parse_location(member.address)[0]
-                    record_routes(leader, "", [Route(address, member.node_id, leader)])
-                    if leader not in self._addresses:
-                        self._addresses.append(leader)
-        return reply
+                    # The node that has responded may itself be reachable only through a given address.
+                    relays = [each for each in dict.fromkeys([address, *self._addresses]) if each != leader]
+                    return {leader: ReportedMember(member.node_id, member.instance, relays)}
+        return {}
 
 
 def list_all_databases(

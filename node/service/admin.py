@@ -289,6 +289,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 match_index=peer.match_index,
                 state=peer.state,
                 stall_seconds=driver.stall_seconds(peer.node_id),
+                instance=(member and member.instance) or self._members.seen_instance(peer.node_id),
                 member_role=member.role.value if member is not None else "",
             )
             if driver.role is Role.LEADER and peer.is_known:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import grpc
@@ -13,6 +13,7 @@ from raftstorage.ops.admin.status import StatusClient, find_unqueried_members, s
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
+from raftstorage.proto.transport.forwarder import ReportedMember
 from rich.console import Console
 from rich.table import Table
 
@@ -60,19 +61,25 @@ def _connect_to_leader(addresses: Sequence[str], timeout: float) -> tuple[str, g
             if before and denied:
                 reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)
                 raise CommandError(f"all nodes denied access ({reasons})", 2)
-            statuses += _query_reported_leaders(statuses)
+            statuses += _query_reported_leaders(statuses, client.members)
             leader = leader_of(statuses)
             if leader is not None:
-                return leader.address, client.take_channel(leader.address)
+                try:
+                    return leader.address, client.take_channel(leader.address)
+                except grpc.RpcError as error:
+                    statuses[statuses.index(leader)] = NodeStatus(leader.address, None, error.details() or "")
             if time.monotonic() > deadline:
                 reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
                 raise NoLeader(f"no leader was found ({reasons})")
             time.sleep(POLL_SECONDS)  # poll, because nodes do not notify commands of elections
 
 
-def _query_reported_leaders(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
+def _query_reported_leaders(
+    statuses: Sequence[NodeStatus], members: Mapping[str, ReportedMember]
+) -> list[NodeStatus]:
     """Query any leader that the given nodes report and that has not been queried yet, and return its status."""
     with StatusClient(find_unqueried_members(statuses, leaders=True)) as client:
+        client.members |= members
         found = client.query()
     return [each for each in found if each.reply is None or each.reply.cluster_id in group_by_cluster(statuses)]
 

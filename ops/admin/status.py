@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -38,10 +39,10 @@ from raftstorage.proto.tids import Z64, tid_to_seconds
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
     CommandAccess,
+    command_channels,
     describe_rpc_error,
 )
-from raftstorage.proto.transport.forwarder import has_routes, is_forwarded, member_channels, record_routes
-from raftstorage.proto.transport.relay import Route
+from raftstorage.proto.transport.forwarder import ReportedMember, find_forwarders, member_channel
 from raftstorage.proto.util.text import format_count
 from rich.console import Console
 from rich.table import Table
@@ -56,6 +57,8 @@ STATUS_TIMEOUT_SECONDS = 2.0
 MAX_CONTENDED_CLASSES = 5
 
 HEALTH_STYLES = {"healthy": "bold green", "degraded": "bold yellow", "unavailable": "bold red"}
+
+NO_PATH = "UNAVAILABLE: its address does not lead to it from this machine, and no node relays to it"
 
 #: The scheme of an address that names a data directory: `embedded:DIR`.
 EMBEDDED = "embedded"
@@ -111,6 +114,10 @@ class StatusClient:
     """
 
     def __init__(self, addresses: Sequence[str], access: CommandAccess = None, database: str = "") -> None:
+        #: The members that the nodes have reported, by advertised address.
+        self.members: dict[str, ReportedMember] = {}
+        #: The addresses whose latest channel uses a relay.
+        self.relayed: set[str] = set()
         self._database = database
         self._access = access
         self._addresses = dict.fromkeys(addresses)
@@ -134,10 +141,10 @@ class StatusClient:
         """Return a channel to `address`, which the caller must close.
 
         It is the channel of the last query, if any, because a load balancer may send a new one to another node.
+        Raises grpc.RpcError if there was no such query, and no path leads to the member that was reported.
         """
-        return (
-            self._channels.pop(address, None) or member_channels([address], CHANNEL_OPTIONS, self._access)[address]
-        )
+        channel = self._channels.pop(address, None)
+        return channel or member_channel(address, self.members.get(address), CHANNEL_OPTIONS, self._access)
 
     def query(
         self,
@@ -166,21 +173,29 @@ class StatusClient:
                 a: each if isinstance(each, NodeStatus) else NodeStatus(a, each) for a, each in answers.items()
             }
 
-        unrouted = [address for address in targets if not has_routes(address) or address in self._channels]
+        unrouted = [address for address in targets if not self._has_relays(address) or address in self._channels]
         found = ask(targets)
-        _record_routes(list(found.values()))
-        found |= ask([a for a in unrouted if found[a].reply is None and not found[a].denied and has_routes(a)])
+        self.members |= _list_members([each for each in found.values() if each.address not in self.relayed])
+        found |= ask([a for a in unrouted if not (found[a].reply or found[a].denied) and self._has_relays(a)])
         statuses = list(found.values())
         if addresses is None and not is_default_name(self._database):
             _require_database(statuses, self._database)
         return statuses
+
+    def _has_relays(self, address: str) -> bool:
+        return address in self.members and bool(self.members[address].relays)
 
     def call(
         self, method: str, request: Any, timeout: float, addresses: Sequence[str], *, wait: bool = False
     ) -> dict[str, Any]:
         """Call an Admin method on each node. Returns by address the response, or a NodeStatus with the error."""
         closed = [address for address in addresses if address not in self._channels]
-        self._channels |= member_channels(closed, CHANNEL_OPTIONS, self._access, timeout)
+        # If no path leads to a member, its channel is direct, so that the query shows what is at its address.
+        forwarded = find_forwarders(
+            {a: self.members[a] for a in closed if a in self.members}, self._access, timeout
+        )
+        self.relayed = self.relayed - {*closed} | {*forwarded}
+        self._channels |= command_channels(closed, CHANNEL_OPTIONS, self._access, timeout, forwarded)
         calls = {}
         for address in addresses:
             stub = admin_pb2_grpc.AdminStub(self._channels[address])  # type: ignore[no-untyped-call]
@@ -190,23 +205,22 @@ class StatusClient:
             try:
                 answers[address] = call.result()
             except grpc.RpcError as error:
-                answers[address] = _error_status(error, address, self._access)
+                answers[address] = error_status(error, address, self._access)
                 # Drop the channel, because a restarted pod has a new IP address under the same name.
                 self._channels.pop(address).close()
         return answers
 
 
-def _record_routes(statuses: Sequence[NodeStatus]) -> None:
-    """Record which of the responding nodes are connected to each member, and so could relay to it."""
-    found: dict[tuple[str, str], list[Route]] = {}
+def _list_members(statuses: Sequence[NodeStatus]) -> dict[str, ReportedMember]:
+    """Return by address the members that the nodes report. A node may relay to its connected peers."""
+    found: dict[tuple[str, str], ReportedMember] = {}
     for status in statuses:
-        if status.reply is not None and not is_forwarded(status.address):
-            for peer in status.reply.peers:
-                routes = found.setdefault((peer.address, status.reply.cluster_id), [])
-                if peer.connected:
-                    routes.append(Route(status.address, peer.node_id, peer.address))
-    for (address, cluster_id), routes in found.items():
-        record_routes(address, cluster_id, routes)
+        for reply, peer in _iter_peers([status]):
+            key = peer.address, reply.cluster_id
+            member = found.setdefault(key, ReportedMember(peer.node_id, peer.instance, (), reply.cluster_id))
+            if peer.connected:
+                found[key] = member._replace(relays=[*member.relays, status.address])
+    return {address: member for (address, _), member in found.items()}
 
 
 def _require_database(statuses: Sequence[NodeStatus], name: str) -> None:
@@ -271,15 +285,21 @@ class ClusterPoller:
         members = {peer.address: peer for _, peer in _iter_peers(statuses if leader is None else [leader])}
 
         # If other members respond at their own addresses, a refused connection is no matter of routing.
-        is_routable = any(status.reply is not None and status.address in members for status in statuses)
+        responding = {status.address for status in statuses if status.reply is not None}
+        if not members.keys() & responding - self._client.relayed:
+            running = {address for address, peer in members.items() if peer.connected} - {*self._given}
+            statuses = [
+                replace(each, error=NO_PATH) if each.has_exited and each.address in running else each
+                for each in statuses
+            ]
 
         def matters(status: NodeStatus) -> bool:
             asked_for = status.address in self._given
             if status.reply is not None or (asked_for and self._addresses_are_explicit):
                 return True
-            member = members.get(status.address)
-            is_refused = is_routable and status.has_exited
-            return member is not None and (asked_for or is_refused or leader is None or not member.connected)
+            if (member := members.get(status.address)) is None:
+                return False
+            return asked_for or status.has_exited or leader is None or not member.connected
 
         return [status for status in statuses if matters(status)]
 
@@ -312,7 +332,7 @@ def find_unqueried_members(statuses: Sequence[NodeStatus], *, leaders: bool = Fa
     return [address for address in dict.fromkeys(named) if address and address not in queried]
 
 
-def _error_status(error: grpc.RpcError, address: str, access: CommandAccess) -> NodeStatus:
+def error_status(error: grpc.RpcError, address: str, access: CommandAccess) -> NodeStatus:
     code, details = getattr(error, "code", None), getattr(error, "details", None)
     if not callable(code) or not callable(details):
         return NodeStatus(address, None, repr(error))

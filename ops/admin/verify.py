@@ -11,13 +11,12 @@ from typing import Any
 import grpc
 from raftstorage.node.diagnostics.status import leader_of
 from raftstorage.ops.admin.members import list_members
-from raftstorage.ops.admin.status import CHANNEL_OPTIONS, ClusterPoller, StatusClient, scalar_fields
+from raftstorage.ops.admin.status import CHANNEL_OPTIONS, ClusterPoller, StatusClient, error_status, scalar_fields
 from raftstorage.ops.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.transport.channels import CommandAccess, describe_rpc_error
-from raftstorage.proto.transport.forwarder import has_routes, member_channel, record_routes
-from raftstorage.proto.transport.relay import Route
+from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
 
 #: The delay before retrying a node that lags or is packing.
 RETRY_SECONDS = 0.5
@@ -37,6 +36,8 @@ class NodeResult:
     report: pb.VerifyReport = field(default_factory=pb.VerifyReport)
     problems: list[str] = field(default_factory=list)
     error: str = ""
+    #: Identifies the node, and lists its relays. None for a directory's node.
+    member: ReportedMember | None = None
 
     @property
     def is_intact(self) -> bool:
@@ -70,12 +71,16 @@ def verify(
     A node is abandoned after `timeout` seconds without a progress report. Raises CommandError if no leader is
     found.
     """
-    nodes = [NodeResult(m.node_id, m.address) for m in list_members(addresses, min(timeout, 30.0)).members]
-    for node in nodes:  # a node does not report itself as a peer, so the node at a given address may have no route
-        if node.address not in addresses and not has_routes(node.address):
-            record_routes(node.address, "", [Route(each, node.node_id, node.address) for each in addresses])
+    members = list_members(addresses, min(timeout, 30.0)).members
     # Query the status even if `tid` is given, because older nodes would ignore the name of the database.
     last = _last_tid(addresses, database, timeout)
+    known = dict.fromkeys([*addresses, *(member.address for member in members)])
+    nodes = []
+    for member in members:
+        reported = ReportedMember(
+            member.node_id, member.instance, [each for each in known if each != member.address]
+        )
+        nodes.append(NodeResult(member.node_id, member.address, member=reported))
     request = pb.VerifyRequest(tid=tid or last, references=references, database=database)
     return _verify_nodes(nodes, request, timeout, progress)
 
@@ -137,18 +142,17 @@ def _verify_node(
     node: NodeResult, request: pb.VerifyRequest, timeout: float, access: CommandAccess = None
 ) -> None:
     """Verify one node, and store the result in `node`. Retries while the node lags, packs or restarts."""
-    with StatusClient([node.address], access) as client:
-        (status,) = client.query(min(timeout, UNREACHABLE_SECONDS), wait=True)
-        if status.reply is None:
-            (status,) = client.query(1.0)  # query again without waiting, to get the connection error
-    if status.reply is None and not status.denied:
-        node.error = status.error
-        return
-    deadline = time.monotonic() + timeout
+    unreachable_at = time.monotonic() + min(timeout, UNREACHABLE_SECONDS)
     pause, overdue = threading.Event(), OVERDUE_SECONDS
+    while problem := _probe(node, access):
+        if time.monotonic() > unreachable_at:
+            node.error = problem
+            return
+        pause.wait(RETRY_SECONDS)
+    deadline = time.monotonic() + timeout
     while True:
         try:
-            for report in _stream_reports(node.address, request, timeout, overdue, access):
+            for report in _stream_reports(node, request, timeout, overdue, access):
                 node.report = report
                 node.problems += report.problems
                 node.error = ""
@@ -167,14 +171,14 @@ def _verify_node(
 
 
 def _stream_reports(
-    address: str, request: pb.VerifyRequest, timeout: float, overdue: float, access: CommandAccess
+    node: NodeResult, request: pb.VerifyRequest, timeout: float, overdue: float, access: CommandAccess
 ) -> Iterator[pb.VerifyReport]:
     """Yield a node's progress reports.
 
     Raises grpc.RpcError after `timeout` seconds without a report, or after `overdue` seconds if the node responds
     on a new connection.
     """
-    with member_channel(address, CHANNEL_OPTIONS, access) as channel:
+    with member_channel(node.address, node.member, CHANNEL_OPTIONS, access) as channel:
         call = admin_pb2_grpc.AdminStub(channel).Verify(request)  # type: ignore[no-untyped-call]
         reported_at, ended = time.monotonic(), threading.Event()
 
@@ -185,7 +189,7 @@ def _stream_reports(
                 if silent_since == since or time.monotonic() - since > timeout:
                     call.cancel()
                     return
-                if time.monotonic() - since > overdue and _responds(address, access):
+                if time.monotonic() - since > overdue and not _probe(node, access):
                     silent_since = since
 
         threading.Thread(target=cancel_when_dead, daemon=True).start()
@@ -197,15 +201,15 @@ def _stream_reports(
             ended.set()
 
 
-def _responds(address: str, access: CommandAccess) -> bool:
-    """Return whether a node responds on a new connection."""
-    with member_channel(address, CHANNEL_OPTIONS, access) as channel:
-        try:
+def _probe(node: NodeResult, access: CommandAccess) -> str:
+    """Return why a node does not respond on a new connection, or "" if it does."""
+    try:
+        with member_channel(node.address, node.member, CHANNEL_OPTIONS, access) as channel:
             stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
             stub.Identify(pb.IdentifyRequest(), timeout=UNREACHABLE_SECONDS)
-        except grpc.RpcError:
-            return False
-    return True
+    except grpc.RpcError as error:
+        return error_status(error, node.address, access).error
+    return ""
 
 
 def _compare_digests(nodes: Sequence[NodeResult]) -> list[str]:

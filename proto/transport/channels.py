@@ -201,7 +201,7 @@ async def open_relay(route: Route, access: Access | None) -> AsyncIterator[Clien
         except TimeoutError:
             is_connected = False
         if not is_connected:
-            raise _rpc_error(f"{route.relay} did not connect to node {route.node_id} in time")
+            raise rpc_error(f"{route.relay} did not connect to node {route.node_id} in time")
         yield call
 
 
@@ -234,7 +234,7 @@ async def _open_relayed_connection(
         try:
             near, far = socket.socketpair()
         except OSError as error:
-            raise _rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
+            raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
         for each in (near, far):
             close_after_fork(each)
             each.setblocking(False)
@@ -244,7 +244,7 @@ async def _open_relayed_connection(
                 connection = await start_connection(near, tls, max_message_bytes)
             except (OSError, TlsError) as error:
                 details = getattr(error, "verify_message", "") or str(error) or "no TLS handshake"
-                raise _rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
+                raise rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
             connection.carrier = call.connection
             try:
                 yield connection, call.endpoint._replace(authority=route.address, tls=tls)
@@ -282,12 +282,12 @@ async def _open_direct_connection(
         metadata = {} if access is None else access.metadata()
         connection, ip_and_port = await connect(candidates, tls, max_message_bytes)
     except TlsError as error:
-        raise _rpc_error(str(error)) from error
+        raise rpc_error(str(error)) from error
     except ssl.SSLError as error:
         details = getattr(error, "verify_message", "") or error.reason or str(error)
-        raise await explain_connect_error(_rpc_error(f"{CONNECT_FAILED}: {details}"), address, access) from error
+        raise await explain_connect_error(rpc_error(f"{CONNECT_FAILED}: {details}"), address, access) from error
     except OSError as error:
-        raise _rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
+        raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
     try:
         yield connection, Endpoint(ip_and_port, address, metadata, tls)
     except grpc.aio.AioRpcError as error:
@@ -295,7 +295,7 @@ async def _open_direct_connection(
             raise
         # The handshake can appear complete on this side before the node has verified the client's certificate.
         raise await explain_connect_error(
-            _rpc_error(f"{CONNECT_FAILED}: Socket closed"), address, access
+            rpc_error(f"{CONNECT_FAILED}: Socket closed"), address, access
         ) from error
     finally:
         connection.abort(ConnectionError("the connection is no longer needed"))
@@ -326,7 +326,7 @@ async def explain_connect_error(
         cause = await _report_tls_failure(address, access, reason)
         if cause and access.files.certificate and not diagnose_own_certificate(access.files):
             reason = f"{CERTIFICATE_REJECTED}: {access.files.certificate} or its CA {cause}"
-    return _rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED) if reason else error
+    return rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED) if reason else error
 
 
 async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
@@ -367,7 +367,7 @@ def describe_rpc_error(error: Any, address: str, access: CommandAccess = None) -
     code, details = error.code(), error.details() or ""
     if not details.startswith("failed to connect"):
         return code, details
-    better = asyncio.run(explain_connect_error(_rpc_error(details, code), address, resolve_access(access)))
+    better = asyncio.run(explain_connect_error(rpc_error(details, code), address, resolve_access(access)))
     return better.code(), better.details() or ""
 
 
@@ -392,7 +392,7 @@ def command_channels(
     TlsError if the TLS files cannot be used.
     """
     resolved_access = resolve_access(access)
-    targets = dict(forwarded or {})
+    targets = {address: target for address, target in (forwarded or {}).items() if target}
     if direct := [address for address in addresses if address not in targets]:
         targets.update(zip(direct, asyncio.run(_resolve_targets(direct, dns_timeout)), strict=True))
     opened = {}
@@ -423,7 +423,7 @@ def resolve_access(access: CommandAccess) -> Access | None:
     return client_access() if access is None else access or None
 
 
-def _rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
+def rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text, None)
 
 
@@ -490,7 +490,7 @@ async def _resolve_host(host: str, dns_timeout: float) -> list[str]:
             if answer.done() and _pending_lookups.get(key) is lookup:
                 del _pending_lookups[key]
             answer.cancel()
-    raise _rpc_error(f"cannot resolve {host}: {reason}")
+    raise rpc_error(f"cannot resolve {host}: {reason}")
 
 
 def _lookup_key(host: str, family: int) -> tuple[int, str, int]:

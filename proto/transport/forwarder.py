@@ -1,8 +1,11 @@
 """Lets the blocking gRPC channels of commands reach a member through a relay.
 
-A command records which nodes have reported which members. If a relay then reaches a member before a direct
+A command learns from the given nodes who the members are. If a relay then reaches a member before a direct
 connection does, the channel connects to a loopback port, from which a background thread forwards to the relay. TLS
 is end to end, so another local process gains no role by connecting to that port.
+
+A path counts only if the node at its end is the member that was reported. In the caller's network, a member's
+address may lead to another cluster, which may even have the same id.
 """
 
 from __future__ import annotations
@@ -10,10 +13,10 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
@@ -27,72 +30,91 @@ from .channels import (
     open_channel,
     open_relay,
     resolve_access,
+    rpc_error,
 )
 from .dialing import race
 from .relay import Route, splice
 from .sockets import close_after_fork
 from .tls import Access, TlsFiles
 
-#: By a member's advertised address: the id of its cluster ("" if unknown), and the routes to it.
-_routes: dict[str, tuple[str, list[Route]]] = {}
-_forwarded: set[str] = set()
 
+class ReportedMember(NamedTuple):
+    """A member as a node reported it, and the addresses of the nodes that may relay to it.
 
-def record_routes(address: str, cluster_id: str, routes: Sequence[Route]) -> None:
-    """Record the routes to the member at `address`, and forget the earlier routes."""
-    _routes[address] = cluster_id, list(routes)
+    `instance` is the id of its data directory. It and `cluster_id` are "" if they are unknown.
+    """
+
+    node_id: int
+    instance: str
+    relays: Sequence[str]
+    cluster_id: str = ""
+
+    def matches(self, reply: admin_pb2.IdentifyReply) -> bool:
+        return (
+            self.node_id == reply.node_id
+            and self.instance in ("", reply.instance)
+            and self.cluster_id in ("", reply.cluster_id)
+        )
 
 
 def member_channel(
-    address: str, options: Sequence[tuple[str, Any]] = (), access: CommandAccess = None
-) -> grpc.Channel:
-    """Like `command_channel`, but use a relay if necessary."""
-    return member_channels([address], options, access)[address]
-
-
-def member_channels(
-    addresses: Sequence[str],
+    address: str,
+    member: ReportedMember | None,
     options: Sequence[tuple[str, Any]] = (),
     access: CommandAccess = None,
-    timeout: float = DNS_TIMEOUT_SECONDS,
-) -> dict[str, grpc.Channel]:
-    """Like `command_channels`, but use relays where necessary. `timeout` also limits the search for them."""
-    resolved, routed = resolve_access(access), [address for address in addresses if has_routes(address)]
+) -> grpc.Channel:
+    """Like `command_channel`, but if `member` advertises the address, use a relay if necessary.
 
-    async def find_targets() -> dict[str, str]:
-        targets = await asyncio.gather(*(_find_target(address, resolved, timeout) for address in routed))
-        return {address: target for address, target in zip(routed, targets, strict=True) if target}
-
-    forwarded = asyncio.run(find_targets()) if routed else {}
-    _forwarded.difference_update(addresses)
-    _forwarded.update(forwarded)
-    return command_channels(addresses, options, resolved or False, timeout, forwarded)
+    Raises grpc.RpcError if no path leads to that member.
+    """
+    resolved = resolve_access(access)
+    target = "" if member is None else asyncio.run(_find_target(address, member, resolved, DNS_TIMEOUT_SECONDS))
+    return command_channels([address], options, resolved or False, forwarded={address: target})[address]
 
 
-def is_forwarded(address: str) -> bool:
-    """Return whether the latest channel to `address` uses a relay."""
-    return address in _forwarded
+def find_forwarders(
+    members: Mapping[str, ReportedMember], access: CommandAccess, seconds: float
+) -> dict[str, str]:
+    """Return by address the gRPC target of a forwarder, for the members that only a relay reaches in time."""
+    resolved, targets = resolve_access(access), {}
+
+    async def find(address: str, member: ReportedMember) -> None:
+        with suppress(grpc.RpcError):
+            if member.relays and (target := await _find_target(address, member, resolved, seconds)):
+                targets[address] = target
+
+    async def find_all() -> None:
+        await asyncio.gather(*(find(address, member) for address, member in members.items()))
+
+    if members:
+        asyncio.run(find_all())
+    return targets
 
 
-def has_routes(address: str) -> bool:
-    return address in _routes and bool(_routes[address][1])
+async def _find_target(address: str, member: ReportedMember, access: Access | None, seconds: float) -> str:
+    """Return the gRPC target of a forwarder to the member at `address`, or "" to connect directly.
 
-
-async def _find_target(address: str, access: Access | None, seconds: float) -> str | None:
-    """Return the gRPC target of a forwarder to the member at `address`, or None to connect directly."""
-    cluster_id, routes = _routes[address]
+    If no path leads to the member, raises the grpc.RpcError of the direct path.
+    """
+    errors: dict[str | Route, grpc.RpcError] = {address: rpc_error(f"no response in {seconds:.0f} s")}
 
     async def identify(path: str | Route) -> bool:
-        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        try:
             async with open_channel(path, access) as channel:
                 stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-                reply = await stub.Identify(admin_pb2.IdentifyRequest())
-                return reply.node_id == routes[0].node_id and cluster_id in ("", reply.cluster_id)
+                if member.matches(await stub.Identify(admin_pb2.IdentifyRequest())):
+                    return True
+            errors[path] = rpc_error(f"the address of node {member.node_id} leads to another node from here")
+        except grpc.aio.AioRpcError as error:
+            errors[path] = error
+        except asyncio.InvalidStateError:
+            errors[path] = rpc_error("the connection was closed")
         return False
 
-    paths: list[str | Route] = [address, *routes]
-    path = await race(paths, identify, seconds) if routes else None
-    return f"ipv4:127.0.0.1:{_forwarder(os.getpid()).listen(path, access)}" if isinstance(path, Route) else None
+    paths: list[str | Route] = [address, *(Route(relay, member.node_id, address) for relay in member.relays)]
+    if (path := await race(paths, identify, seconds)) is None:
+        raise errors[address]
+    return f"ipv4:127.0.0.1:{_forwarder(os.getpid()).listen(path, access)}" if isinstance(path, Route) else ""
 
 
 class _Forwarder:

@@ -23,22 +23,24 @@ _NAT: ContextVar[dict[int, int] | None] = ContextVar("nat", default=None)
 class Gate:
     """A TCP proxy on loopback. `choose_port` returns the target of each new connection.
 
-    `mode` is "open", "refused" (connections are closed), "silent" (all data is lost), or "mtu" (a connection loses
-    everything from its first large piece of data on, in that direction).
+    `mode` is "open", "refused" (connections are closed), "silent" (all data is lost), "mtu" (a connection loses
+    everything from its first large piece of data on, in that direction), or "slow" (data is acknowledged at once,
+    and passed on at SLOW_BYTES_PER_SECOND).
     """
 
     MAX_PIECE_BYTES = 4000
+    SLOW_BYTES_PER_SECOND = 200_000
 
     def __init__(self, port: int, choose_port: Callable[[], int]) -> None:
         self.address = f"127.0.0.1:{port}"
         self.mode = "open"
         self._port = port
-        self._choose_port = choose_port
+        self.choose_port = choose_port
         self._generation = 0
         self._tasks: set[asyncio.Task[Any]] = set()
 
     async def start(self) -> None:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self._port)
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self._port, limit=8 << 20)
 
     async def stop(self) -> None:
         self._server.close()
@@ -58,7 +60,7 @@ class Gate:
         generation = -1 if self.mode == "silent" else self._generation
         with closing(writer), suppress(OSError, asyncio.CancelledError):
             if self.mode != "refused":
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._choose_port())
+                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.choose_port())
                 with closing(far_writer):
                     await asyncio.gather(
                         self._copy(reader, far_writer, generation), self._copy(far_reader, writer, generation)
@@ -69,6 +71,8 @@ class Gate:
         while data := await source.read(1 << 16):
             if self.mode == "mtu" and len(data) > self.MAX_PIECE_BYTES:
                 generation = -1
+            if self.mode == "slow":
+                await asyncio.sleep(len(data) / self.SLOW_BYTES_PER_SECOND)
             if generation == self._generation:
                 target.write(data)
                 await target.drain()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from contextlib import closing
+from contextlib import closing, nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -20,7 +21,7 @@ from raftstorage.client.cluster import session
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify
-from raftstorage.ops.admin.members import change_members
+from raftstorage.ops.admin.members import change_members, list_members
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import new_token
@@ -147,16 +148,34 @@ def test_a_client_that_is_cut_from_the_leader_uses_a_relay_and_then_returns(secu
         assert read(db)["value"] == value
 
 
-def test_a_forgotten_connection_is_replaced_and_its_abort_is_repeated(secured):
+def test_an_upload_that_a_proxy_passes_on_slowly_is_not_silence(secured):
+    nodes, value = secured.nodes, os.urandom(900_000)
+    entrance = nodes.open_entrance(nodes.wait_for_leader())
+    with open_database(entrance.address, tls=secured.tls) as db:
+        write(db, value=b"")
+        replica = db.storage.cluster.context.table.leader()
+        endpoint = replica.endpoint
+        nodes.run(entrance.set_mode("slow"))
+        write(db, value=value)
+        assert replica.endpoint is endpoint  # it belongs to one session
+        nodes.run(entrance.set_mode("open"))
+        write(db, value=b"")
+
+
+@pytest.mark.parametrize("entrance", ["direct", "balancer"])
+def test_a_forgotten_connection_is_replaced_and_its_abort_is_repeated(secured, entrance):
     """The leader does not notice that the old session is dead, and would keep its locks for the lease."""
     nodes = secured.nodes
-    with open_database(nodes.addresses, tls=secured.tls) as db:
+    balancer = nodes.open_entrance(nodes.wait_for_leader())
+    with open_database(nodes.addresses if entrance == "direct" else balancer.address, tls=secured.tls) as db:
         manager = transaction.TransactionManager()
         connection = db.open(manager)
         connection.root()["value"] = "aborted"
         for step in (connection.tpc_begin, connection.commit, connection.tpc_vote):
             step(manager.get())
         nodes.set_mode("forget")
+        balancer.choose_port = partial(nodes.ports.get, nodes.followers()[0])
+        nodes.run(balancer.set_mode("forget"))
         connection.tpc_abort(manager.get())
         manager.abort()
         db.storage.cluster.wait_timeout = 25.0  # less than the lease
@@ -262,6 +281,76 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
         run("verify", address)
         run("backup", str(tmp_path / "backup"), "--from", address)
         run("pack", address, "--days", "30")
+
+
+def test_a_catalog_follows_several_leaders_through_one_address(tmp_path):
+    with start_gated_nodes(tmp_path, **STABLE) as nodes:
+        entered, successor = nodes.followers()
+        address = nodes.open_entrance(entered).address
+        nodes.set_mode("refused")
+        catalog = Catalog(address, False, 10.0)
+        catalog.create(["first"])
+        assert run_command("transfer-leader", address, "--to", str(successor), timeout=SECONDS).returncode == 0
+        assert len(catalog.create(["second"]).databases) == 3
+
+
+@pytest.mark.parametrize("relay", [True, False])
+def test_another_cluster_at_the_advertised_addresses_is_left_alone(tmp_path, wait_for, relay):
+    """The caller has a tunnel to one cluster. In its own network, the members' addresses lead to a second one.
+
+    The clusters have the same id, as they do by default if their members have the same addresses.
+    """
+    options = {"cluster_id": "a" * 32, **STABLE}
+    with (
+        start_gated_nodes(tmp_path / "far", relay=relay, **options) as far,
+        start_gated_nodes(tmp_path / "near", **options) as near,
+    ):
+        leader, (entered, third) = far.wait_for_leader(), far.followers()
+        if near.wait_for_leader() != leader:
+            assert (
+                run_command("transfer-leader", near.addresses, "--to", str(leader), timeout=SECONDS).returncode
+                == 0
+            )
+        for nodes in (far, near):
+            Catalog(nodes.addresses, False, SECONDS).create(["shop"])
+            with open_database(nodes.addresses) as db:
+                write(db, value=nodes.addresses)
+        address = far.open_entrance(entered).address
+        for number, gate in far.gates.items():
+            gate.choose_port = partial(near.ports.get, number)
+
+        if relay:
+            verified = verify.verify([address], tid=None, references=False, timeout=5.0)
+            assert [node.error for node in verified.nodes] == ["", "", ""]
+            with open_database(address) as db:
+                write(db, value="far")
+                relayed = db.storage.cluster._replicas.connections[far.members[leader]]
+                stream = relayed._session
+                for _ in range(3):
+                    wait_for(lambda last=relayed._probe_task: relayed._probe_task is not last, "a direct probe")
+                assert relayed._session is stream
+        for change in (
+            partial(Catalog(address, False, 10.0 if relay else 1.0).drop, "shop"),
+            partial(change_members, [address], SECONDS if relay else 1.0, remove=third),
+        ):
+            with nullcontext() if relay else pytest.raises(Exception, match="leads to another node"):
+                change()
+        for nodes, expected in ((near, (2, 3)), (far, (1, 2) if relay else (2, 3))):
+            direct = f"127.0.0.1:{nodes.ports[leader]}"
+            databases, members = Catalog(direct, False).list().databases, list_members([direct], SECONDS).members
+            assert (len(databases), len(members)) == expected
+        # An address that the caller gives means the node that it leads to, whatever the process learned before.
+        assert len(Catalog(far.members[leader], False).list().databases) == 2
+
+
+def test_status_does_not_take_a_member_that_only_it_cannot_reach_for_stopped(tmp_path):
+    with start_gated_nodes(tmp_path, relay=False, **STABLE) as nodes:
+        address = nodes.open_entrance(nodes.followers()[0]).address
+        for gate in nodes.gates.values():
+            nodes.run(gate.stop())
+        status = run_command("status", address, timeout=SECONDS).stdout
+        assert "it is connected to the cluster" in status
+        assert "start it" not in status
 
 
 def test_verify_replaces_a_connection_that_is_forgotten(tmp_path, monkeypatch):
