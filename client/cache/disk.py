@@ -200,14 +200,28 @@ class CacheFile:
 
 def _is_foreign(path: Path) -> bool:
     """Return whether `path` holds anything but a cache, which would be lost when the cache is rewritten."""
-    with suppress(OSError, sqlite3.Error), path.open("rb") as file:  # `load` reports these errors
-        if (header := file.read(len(_SQLITE_HEADER))) != _SQLITE_HEADER:
-            return bool(header.strip(b"\0"))  # a power failure can leave zeros
-        # An immutable database is read without locks or shared memory, and its journal stays untouched.
-        with closing(sqlite3.connect(f"{path.as_uri()}?immutable=1", uri=True)) as database:
-            tables = {name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
-            return bool(tables - {"meta", "record"})
-    return False
+    try:
+        with path.open("rb") as file:
+            if (data := file.read(len(_SQLITE_HEADER))) != _SQLITE_HEADER:
+                while data and not data.strip(b"\0"):  # a power failure can leave only zeros
+                    data = file.read(1 << 20)
+                return bool(data)
+        # An immutable database is read without locks, and its journal stays untouched. The tables of a new
+        # database may be only in that journal.
+        tables = _list_tables(f"{path.as_uri()}?immutable=1") or _list_tables(path.as_uri())
+    except FileNotFoundError:
+        return False
+    except (OSError, sqlite3.OperationalError):  # the file is unreadable, or another program has locked it
+        return True
+    except sqlite3.Error:  # `load` reports the corruption
+        return False
+    return tables not in (set(), {"meta", "record"})
+
+
+def _list_tables(uri: str) -> set[str]:
+    with closing(sqlite3.connect(uri, uri=True, timeout=0)) as database:
+        database.execute("PRAGMA locking_mode = EXCLUSIVE")  # see `CacheFile._connect`
+        return {name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
 
 
 def _read_metadata(database: sqlite3.Connection) -> _Metadata:

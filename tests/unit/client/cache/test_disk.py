@@ -443,15 +443,20 @@ def test_relative_path_survives_a_change_of_directory(tmp_path: Path, monkeypatc
     assert (tmp_path / "cache").exists()
 
 
-@pytest.mark.parametrize("kind", ["Data.fs", "SQLite database"])
-def test_a_file_of_another_kind_is_left_alone(path: Path, kind: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("kind", ["Data.fs", "disk image", "orders", "record", "orders in a journal"])
+def test_a_file_of_another_kind_is_left_alone(
+    path: Path, kind: str, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
+) -> None:
     path.parent.mkdir()
     if kind == "Data.fs":
         path.write_bytes(b"FS30" + bytes(100))
+    elif kind == "disk image":
+        path.write_bytes(bytes(32768) + b"CD001")
     else:
         database = sqlite3.connect(path, isolation_level=None)
-        database.execute("CREATE TABLE orders (number)")
-        database.close()
+        request.addfinalizer(database.close)
+        database.execute(f"PRAGMA journal_mode = {'WAL' if 'journal' in kind else 'DELETE'}")
+        database.execute(f"CREATE TABLE {kind.split()[0]} (number)")
     before = path.read_bytes()
     assert CacheFile.open(path) is None
     assert "is not a cache file" in caplog.text
