@@ -1,11 +1,11 @@
-"""Decides what `promote` does after a planned switchover has failed. Does no I/O."""
+"""Decides what `promote` and `promote --all` do after a planned switchover has failed. Does no I/O."""
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
 from raftstorage.client.cluster.filling import FillState
-from raftstorage.client.errors import ClusterError
+from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
@@ -75,3 +75,19 @@ def decide_promotion(
     if not force:
         return Decision.UNCONFIRMED
     return Decision.FAIL_OVER_FROM_OTHER if isinstance(failure, SwitchRefused | NotPrimary) else Decision.FAIL_OVER
+
+
+def decide_cluster_promotion(failure: ClusterError, *, may_have_fenced: bool, force: bool) -> Decision:
+    """Decide the outcome of `promote --all` after its switchover has raised `failure`.
+
+    FAIL_OVER means that each database is promoted separately, as `decide_promotion` decides.
+    """
+    if isinstance(failure, SwitchoverSuperseded):
+        return Decision.SUPERSEDED
+    if force:
+        return Decision.FAIL_OVER
+    if may_have_fenced:
+        return Decision.NOT_DRAINED
+    if isinstance(failure, SourceFilling):
+        return Decision.FILLING
+    return Decision.UNCONFIRMED if isinstance(failure, ClientDisconnected) else Decision.SWITCH_REFUSED

@@ -16,6 +16,7 @@ from raftstorage.client.cluster.admin import get_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
+from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion
 from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
@@ -43,7 +44,7 @@ class ClusterPromotion:
         self._open: dict[str, Cluster] = {}  # by location
         self._unreachable: dict[str, ClientDisconnected] = {}  # by addresses, so that the timeout applies once
         self._target = SiteCatalog(addresses, lambda where: nullcontext(self._open_here(where)), timeout)
-        self._has_fenced = False
+        self._may_have_fenced = False
 
     def _open_here(self, location: str) -> Cluster:
         if location not in self._open:
@@ -78,16 +79,18 @@ class ClusterPromotion:
                 raise CommandError("this cluster already accepts writes")
             remaining = [each for each in databases if each.is_fenced]
         split_from = {each.id: self._complete_until(each) for each in following + remaining if not each.is_fenced}
-        if following:
-            try:
-                left_out = self._switch_over(databases)
-                if force:
-                    remaining += left_out
-            except ClusterError as error:
-                if not force:
-                    raise self._explain(error, min(split_from.values())) from None
-                echo(f"a planned switchover is not possible: {error}", err=True)
-                remaining = [each for each in self._target.list_databases() if each.is_following] + remaining
+        failure = None
+        try:
+            left_out = self._switch_over(databases) if following else []
+            remaining += left_out if force else []
+        except ClusterError as error:
+            failure = error
+        if failure is not None:
+            decision = decide_cluster_promotion(failure, may_have_fenced=self._may_have_fenced, force=force)
+            if decision is not Decision.FAIL_OVER:
+                raise _explain(decision, failure, min(split_from.values()))
+            echo(f"a planned switchover is not possible: {failure}", err=True)
+            remaining = [each for each in self._target.list_databases() if each.is_following] + remaining
         failures = self._promote_each(remaining, promote_database)
         roles = {each.id: get_site_role(self._open_here(each.location)) for each in databases}
         forced = [
@@ -168,12 +171,13 @@ class ClusterPromotion:
                     left_out[replica] = error
                     continue
                 switchovers[replica] = Switchover(there, here, each.location, new_takeover_id(), replication_id)
+                self._may_have_fenced |= each.is_fenced  # by an earlier run, which was interrupted
         for switchover in switchovers.values():
             switchover.prepare()
         # The default database is fenced first, so that of two rival promotions one fails before it fences
         # anything. It is promoted last, so that `follow --all` creates missing databases until then.
         for switchover in switchovers.values():
-            self._has_fenced = True
+            self._may_have_fenced = True
             switchover.fence()
         self._require_replicas(source.list_databases(), pairs)  # a database may have been created meanwhile
         tids = {replica: switchover.drain() for replica, switchover in switchovers.items()}
@@ -219,18 +223,30 @@ class ClusterPromotion:
                     "`raftstorage database rename` first"
                 )
 
-    def _explain(self, error: ClusterError, complete_until: bytes) -> CommandError:
-        if self._has_fenced:
+
+def _explain(decision: Decision, error: ClusterError, complete_until: bytes) -> CommandError:
+    match decision:
+        case Decision.SUPERSEDED:
+            return CommandError(
+                "cannot promote this cluster: since this command started, the other site was promoted again. "
+                "Check `raftstorage status` at both sites"
+            )
+        case Decision.NOT_DRAINED:
             return CommandError(
                 f"the switchover is incomplete, and some databases may accept writes at neither site: {error}. "
                 "Run this command again"
             )
-        if not isinstance(error, ClientDisconnected):
+        case Decision.FILLING:
+            return CommandError(
+                f"cannot promote this cluster: {error}. Nothing was fenced. Finish the copy, or run `raftstorage "
+                "end-copy` there. `--force` promotes only the other databases"
+            )
+        case Decision.SWITCH_REFUSED:
             return CommandError(f"cannot promote this cluster: {error}. Nothing was fenced")
-        complete = "" if complete_until == Z64 else f" All are complete up to {format_tid_time(complete_until)}."
-        return CommandError(
-            f"could not confirm that the primary site is fenced ({error}). No database was promoted.{complete} "
-            "That site may have newer transactions, and may still accept writes. To promote this cluster "
-            "regardless, use --force",
-            EXIT_NO_RESPONSE,
-        )
+    complete = "" if complete_until == Z64 else f" All are complete up to {format_tid_time(complete_until)}."
+    return CommandError(
+        f"could not confirm that the primary site is fenced ({error}). No database was promoted.{complete} "
+        "That site may have newer transactions, and may still accept writes. To promote this cluster "
+        "regardless, use --force",
+        EXIT_NO_RESPONSE,
+    )

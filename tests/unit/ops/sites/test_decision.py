@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from raftstorage.client.cluster.filling import FillState
 from raftstorage.client.errors import ClientDisconnected
-from raftstorage.ops.sites.decision import Decision, decide_promotion
+from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion, decide_promotion
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
@@ -48,4 +48,22 @@ def test_the_decision(role, state, options, expected):
     names = expected.split()
     assert [decide(each).name for each in FAILURES] == names * (len(FAILURES) // len(names))
     assert decide(CatchUpFailed()) is Decision.NOT_DRAINED
+    assert decide(SwitchoverSuperseded()) is Decision.SUPERSEDED
+
+
+@pytest.mark.parametrize(
+    ("may_have_fenced", "force", "expected"),
+    [
+        (False, False, "UNCONFIRMED SWITCH_REFUSED SWITCH_REFUSED FILLING"),
+        (True, False, "NOT_DRAINED"),
+        (False, True, "FAIL_OVER"),
+        (True, True, "FAIL_OVER"),
+    ],
+)
+def test_the_decision_for_all_databases(may_have_fenced, force, expected):
+    def decide(failure):
+        return decide_cluster_promotion(failure, may_have_fenced=may_have_fenced, force=force)
+
+    names = expected.split()
+    assert [decide(each).name for each in FAILURES] == names * (len(FAILURES) // len(names))
     assert decide(SwitchoverSuperseded()) is Decision.SUPERSEDED

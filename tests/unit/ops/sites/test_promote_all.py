@@ -10,10 +10,12 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.cluster.admin import get_site_role, set_site_role
+from raftstorage.client.cluster.filling import begin_filling
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.commands.sites import _promote_database
 from raftstorage.ops.connect import ClusterConnections
 from raftstorage.ops.errors import CommandError
+from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.promote_all import ClusterPromotion
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import storage_pb2 as pb
@@ -98,3 +100,15 @@ def test_a_database_that_accepts_writes_at_both_sites_blocks_the_switchover(site
     follower.catch_up()
     _promote_database(new, "", Mock(side_effect=ClientDisconnected("unreachable")), force=True, gone=True)
     assert_refused(sites, "accepts writes at both sites. Back up both")
+
+
+def test_a_refusal_reports_the_fence_of_an_interrupted_run(sites):
+    interrupted = Switchover(sites.old["1"], sites.new["1"], sites.north.addresses, new_takeover_id(), b"")
+    interrupted.prepare()
+    interrupted.fence()
+    begin_filling(sites.old["a"])
+    with pytest.raises(CommandError, match=r"may accept writes at neither site.*has not finished"):
+        sites.promote(force=False)
+    with pytest.raises(CommandError, match=r"database a: .*has not finished"):
+        sites.promote(force=True)
+    assert {name for name in NAMES if get_site_role(sites.new[name]).lineage.whole} == {"1", "b"}
