@@ -9,12 +9,14 @@ from __future__ import annotations
 import logging
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.cluster import blobs as remote
 from raftstorage.client.cluster.blobs import SmallUpload, supports_blobs, upload
+from raftstorage.client.errors import ClusterError
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import RecordClass, is_wrapped, record_class
@@ -155,6 +157,8 @@ class BlobCopier:
         self._cluster = cluster
         self._blob_of: Callable[[Any], Any] = getattr(source, "blob_of", None) or BlobReader(source).open_blob
         self._small: deque[SmallUpload] = deque()
+        #: The ids of the uploads that no commit may be using. The caller removes them before it sends a commit.
+        self.unused: set[bytes] = set()
         self._bytes = 0
 
     def upload_blob(self, record: Any) -> tuple[pb.Blob, SmallUpload | None] | None:
@@ -172,9 +176,25 @@ class BlobCopier:
                     "a node of the cluster is too old to support blobs: upgrade all nodes"
                 )
             if os.fstat(file.fileno()).st_size > BLOB_CHUNK_BYTES:
-                return upload(self._cluster, file.fileno(), restored=True), None
-            small = self._start_small_upload(file.read(BLOB_CHUNK_BYTES))
-            return small.blob, small
+                blob, small = upload(self._cluster, file.fileno(), restored=True), None
+            else:
+                small = self._start_small_upload(file.read(BLOB_CHUNK_BYTES))
+                blob = small.blob
+        self.unused.add(blob.upload_id)
+        return blob, small
+
+    @contextmanager
+    def discard_on_error(self) -> Iterator[None]:
+        """Free the `unused` uploads and their quota if the block fails, so that the copy can be repeated."""
+        try:
+            yield
+        except BaseException as error:
+            if isinstance(error, Exception):  # a discard must follow its upload, but an interrupt does not wait
+                for each in self._small:
+                    with suppress(ClusterError):
+                        each.wait()
+            remote.discard_uploads(self._cluster, list(self.unused))
+            raise
 
     def _start_small_upload(self, data: bytes) -> SmallUpload:
         while self._small and self._bytes + len(data) > WINDOW_BYTES:

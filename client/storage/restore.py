@@ -45,6 +45,7 @@ class _PendingRestore:
     call: Call
     size: int
     uploads: list[SmallUpload]  # must complete before `call` is sent
+    upload_ids: list[bytes]
     response: Waiter[pb.Event | None] | None = None
 
 
@@ -72,8 +73,8 @@ def restore_all(
     # parts, and the nodes would refuse it.
     cluster.supports_level(PARTS_LEVEL)
     window: deque[_PendingRestore] = deque()
-    sender = _Sender(cluster, window)
     blobs = BlobCopier(cluster, other)
+    sender = _Sender(cluster, window, blobs.unused)
     done = volume = 0
     last = b""
     may_be_in_gap = True  # an interrupted copy may have left a gap open
@@ -88,31 +89,32 @@ def restore_all(
 
     source_error: Exception | None = None  # raised once all earlier transactions are restored
     source = iter(other.iterator())
-    while True:
-        try:
-            if (transaction := next(source, None)) is None:
+    with blobs.discard_on_error():
+        while True:
+            try:
+                if (transaction := next(source, None)) is None:
+                    break
+                restore = _prepare(cluster, transaction, blobs, following)
+            except Exception as error:
+                source_error = error
                 break
-            restore = _prepare(cluster, transaction, blobs, following)
-        except Exception as error:
-            source_error = error
-            break
-        is_packed = transaction.status in PACKED_STATUSES
-        if may_be_in_gap and not (is_packed or following):
-            # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
-            while window:
+            is_packed = transaction.status in PACKED_STATUSES
+            if may_be_in_gap and not (is_packed or following):
+                # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
+                while window:
+                    finish_oldest()
+                record_open_gap(cluster, restore.tid)
+            may_be_in_gap = is_packed
+            window.append(restore)
+            sender.send_new()
+            while not sender.has_capacity():
                 finish_oldest()
-            record_open_gap(cluster, restore.tid)
-        may_be_in_gap = is_packed
-        window.append(restore)
-        sender.send_new()
-        while not sender.has_capacity():
+        while window:
             finish_oldest()
-    while window:
-        finish_oldest()
-    if last:
-        cluster.invalidations.wait_for(last, delivery_timeout)
-    if source_error is not None:
-        raise source_error
+        if last:
+            cluster.invalidations.wait_for(last, delivery_timeout)
+        if source_error is not None:
+            raise source_error
     return last
 
 
@@ -120,10 +122,12 @@ class _Sender:
     """Sends the transactions in the window to the leader.
 
     After an error, only the oldest transaction is sent until it commits. This keeps a new leader from refusing one
-    transaction and accepting the next.
+    transaction and accepting the next. For the same reason, a transaction's uploads are not in `unused_uploads`
+    while it may still commit.
     """
 
-    def __init__(self, cluster: Cluster, window: deque[_PendingRestore]) -> None:
+    def __init__(self, cluster: Cluster, window: deque[_PendingRestore], unused_uploads: set[bytes]) -> None:
+        self._unused_uploads = unused_uploads
         self._cluster = cluster
         self._window = window
         self._address = ""
@@ -146,6 +150,7 @@ class _Sender:
             for each in pending.uploads:
                 each.wait()
             before = self._window[self._sent - 1].response if self._sent else None
+            self._unused_uploads.difference_update(pending.upload_ids)
             pending.response = self._cluster.post(self._address, pending.call, before)
             self._sent += 1
 
@@ -178,6 +183,7 @@ class _Sender:
                 self._steady = True
                 return first
             if event is not None and event.failure.reason not in LEADER_RETRY_REASONS:
+                self._unused_uploads.update(*(each.upload_ids for each in self._window))
                 raise RequestRefused(_with_tid(first.tid, event.failure))
             self._reset()
             if event is not None and event.failure.reason in OVERLOAD_REASONS:
@@ -220,7 +226,8 @@ def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopier, following: b
     transaction_id = getattr(transaction, "transaction_id", b"") if following else b""
     message.following, message.own_id = following, bool(transaction_id)
     records: MutableMapping[bytes, Record] = {}
-    size, with_blobs = 0, False
+    size = 0
+    upload_ids: list[bytes] = []
     uploads: list[SmallUpload] = []
     limits = cluster.limits
     max_record_bytes = limits.max_record_bytes or sys.maxsize
@@ -234,7 +241,7 @@ def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopier, following: b
         found = blobs.upload_blob(record)
         if found is not None:
             blob, upload = found
-            with_blobs = True
+            upload_ids.append(blob.upload_id)
             records[oid] = records[oid]._replace(blob=blob)
             if upload is not None:
                 uploads.append(upload)
@@ -254,10 +261,10 @@ def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopier, following: b
         raise transaction_too_large(f"transaction {transaction.tid.hex()}", size, len(records), limit)
     if not transaction_id:
         without_uploads = (
-            {oid: _without_upload_id(record) for oid, record in records.items()} if with_blobs else None
+            {oid: _without_upload_id(record) for oid, record in records.items()} if upload_ids else None
         )
         transaction_id = _content_id(body if without_uploads is None else body_of(without_uploads))
-    return _PendingRestore(transaction.tid, commit_call(transaction_id, body), size, uploads)
+    return _PendingRestore(transaction.tid, commit_call(transaction_id, body), size, uploads, upload_ids)
 
 
 def _with_tid(tid: bytes, failure: pb.Failure) -> pb.Failure:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from raftstorage.client.backup.stores import BackupError
@@ -67,7 +67,10 @@ def restore_in_place(
             plans = [_plan(source, target) for source, target in pairs]
             if not (is_confirmed := is_confirmed or confirm(plans)):
                 return InPlaceResult(plans)
-            return _execute(plans)
+            with ExitStack() as stack:
+                for plan in plans:  # a commit that is still in flight either has used its uploads, or is refused
+                    stack.enter_context(plan.copier.discard_on_error())
+                return _execute(plans)
         except PlanOutdated:
             log.warning("the database was packed or rolled back during the restore; comparing it again")
     raise BackupError(

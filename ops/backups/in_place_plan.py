@@ -104,6 +104,7 @@ class RestorePlan:
         self._settled = _OidSet()  # objects whose later changes do not affect the plan
         self._parts = SpooledParts()
         self._unstaged_blobs = ExternalSorter(_CANDIDATE.size)
+        self.copier = BlobCopier(target, self)
 
     def compare(self, on_object: Callable[[], object] = lambda: None) -> None:
         """Compare all objects of the database with the backup. Call this once, before the other methods."""
@@ -120,14 +121,14 @@ class RestorePlan:
     def stage_blobs(self) -> None:
         """Upload the plan's blobs, except those that the database still has in its history."""
         candidates, self._unstaged_blobs = self._unstaged_blobs, ExternalSorter(_CANDIDATE.size)
-        copier, reader = BlobCopier(self.target, self), SnapshotReader(self.target, self.last_tid)
+        reader = SnapshotReader(self.target, self.last_tid)
         pending: deque[SmallUpload] = deque()
         for candidate in candidates:
             tid, revision, _ = self._load(candidate)
             info = _blob_info(revision)
             blob, upload = pb.Blob(same_as=tid, size=info.size, crc32c=info.crc32c), None
             if reader.blob_info(revision.oid, tid) != (info.size, info.crc32c):
-                blob, upload = copier.upload_blob(revision) or (blob, None)
+                blob, upload = self.copier.upload_blob(revision) or (blob, None)
             if upload is not None:
                 pending.append(upload)
             if len(pending) > MAX_PENDING_UPLOADS:

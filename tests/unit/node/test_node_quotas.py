@@ -250,6 +250,17 @@ def test_an_aborted_transaction_frees_its_uploads_at_once(hosting, tmp_path, api
     assert 600_000 < status(hosting).bytes < 602_000
 
 
+@pytest.mark.parametrize("size", [100_000, 300_000])  # one chunk, and several
+def test_a_failed_copy_frees_its_uploads_at_once(hosting, tmp_path, wait_for, size):
+    source = FileStorage(str(tmp_path / "Data.fs"), blob_dir=str(tmp_path / "source"))
+    write(hosting.enter_context(closing(ZODB.DB(source))), pictures=[Blob(bytes(size)) for _ in range(3)])
+    *_, last = (each for transaction in source.iterator() for each in transaction if is_blob_record(each.data))
+    Path(source.loadBlob(last.oid, last.tid)).unlink()
+    with pytest.raises(KeyError, match="missing in the source"):
+        hosting.storage("shop").copyTransactionsFrom(source)
+    wait_for(lambda: status(hosting).bytes < 2000, "the uploads to be freed")
+
+
 def test_repeated_discards_free_an_upload_once_and_never_a_committed_blob(session):
     stored, unused = chunk(b"x" * 700_000), chunk(bytes(200_000))
     for upload in (stored, unused):
