@@ -16,6 +16,7 @@ from raftstorage.ops.database import database_option
 from raftstorage.ops.errors import CommandError, require_zodb
 from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, LeaderTimeout, time_option
 from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto.tids import TIME_FORMAT_HELP, Z64, parse_point_in_time
 from raftstorage.proto.util.text import format_count
 
@@ -164,6 +165,11 @@ def end_copy(
 
     with open_cluster(addresses, "end-copy", timeout, read_only=False) as cluster:
         state = read_fill_state(cluster)
+        if not (state.is_filling or cluster.supports_level(FILLING_LEVEL)):
+            raise CommandError(
+                f"cannot tell whether a copy into {addresses} has finished: a node is too old to record that. "
+                "Upgrade all nodes, or end the copy by committing any transaction"
+            )
         if not (state.is_complete or force):
             raise CommandError(
                 f"cannot end the copy into {addresses}: it has stopped in packed history, so objects are missing "

@@ -191,6 +191,8 @@ def copy(
             while (last := source.consistent_tid(outcome.last)) > outcome.last:
                 following, outcome.last = next_tid(outcome.last), last
                 _copy_transactions(source, target, following, outcome, bars, current_only)
+        if isinstance(source, BackupEndpoint):
+            skip_issued_oids(source.archive, target.storage.cluster)
         target.end_copy()  # also without new transactions: an earlier run may have been interrupted just here
         copied_at = cluster.position()  # the receipt must not cover a pack that follows the next check
         if isinstance(target, ClusterEndpoint) and target is cluster and target.may_have_collected(position):
@@ -203,13 +205,11 @@ def copy(
             f"clients before 0.3.0 cannot see the keep-garbage mark of {target.name}, and their packs may delete "
             "objects that other databases refer to. Run `raftstorage keep-garbage` on it after the last copy"
         )
-    if isinstance(source, BackupEndpoint):
-        skip_issued_oids(source.archive, target.storage.cluster)
-        if is_backup_set(source.archive.store):
-            outcome.notes.append(
-                f"{source.name} holds several databases, and only the default database was copied. For another "
-                "database, use `raftstorage restore --storage NAME`"
-            )
+    if isinstance(source, BackupEndpoint) and is_backup_set(source.archive.store):
+        outcome.notes.append(
+            f"{source.name} holds several databases, and only the default database was copied. For another "
+            "database, use `raftstorage restore --storage NAME`"
+        )
     _save_receipt(target if cluster is source else source, position, copied_at, outcome)
     return outcome
 
