@@ -27,7 +27,7 @@ def test_clients_and_nodes_report_the_version() -> None:
         ("docs/getting-started/installation.md", r"raftstorage[:-](\d[\d.]*)"),
         ("docs/operations/kubernetes.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/quorum-loss.md", r"raftstorage:(\d+\.[\d.]+)"),
-        ("CHANGELOG.md", r"\A(?s:.*?)^## (\S+)"),
+        ("CHANGELOG.md", r"\A(?s:.*?)^## (\d\S+)"),
     ],
 )
 def test_a_file_names_the_version(file: str, pattern: str) -> None:
