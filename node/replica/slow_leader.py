@@ -106,9 +106,11 @@ class SlowLeaderWatcher:
             waits[node] = max(waits.get(node, driver.tick_seconds), driver.stall_seconds(node))
         if now - self._began < INTERVAL_SECONDS:
             return
+        # A voter that is catching up acknowledges quickly, but a transfer to it would block commits and time out.
+        matches = driver.transfer_candidates(self._can_lead)
         seen = Interval(
             self._own_wait,
-            {node: wait for node, wait in waits.items() if self._can_lead(node)},
+            {node: wait for node, wait in waits.items() if matches.get(node, -1) >= self._applied_index},
             driver.quorum_voter_sets(),
             has_commits=driver.applied_index > self._applied_index,
             is_job_running=self._is_job_running(),

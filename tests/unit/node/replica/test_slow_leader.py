@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
-from raftstorage.node.replica.slow_leader import Interval, SlowLeaderPolicy
+from raftstorage.node.raft.types import Role
+from raftstorage.node.replica.slow_leader import Interval, SlowLeaderPolicy, SlowLeaderWatcher
 
 
 def seen(own: float, *peers: float | None) -> Interval:
@@ -45,3 +47,16 @@ def test_transfers(case: str) -> None:
     policy = SlowLeaderPolicy()
     targets = {now: policy.choose_target(each, now) for now, each in enumerate(intervals, 1)}
     assert {now: target for now, target in targets.items() if target} == expected
+
+
+def test_a_voter_that_is_catching_up_is_no_target() -> None:
+    voters = {1, 2, 3, 4, 5}
+    driver = Mock(role=Role.LEADER, node_id=1, applied_index=900, tick_seconds=0.05, on_tick=[])
+    driver.membership.voters = voters
+    driver.quorum_voter_sets.return_value = [voters]
+    driver.stall_seconds = lambda node: 0.6 if node == 1 else 0.0
+    driver.transfer_candidates.return_value = {2: 100, 3: 900, 4: 900, 5: 900}
+    SlowLeaderWatcher(driver, lambda node: True, lambda: False)
+    for now in range(1, 11):
+        driver.on_tick[0](now)
+    driver.start_transfer.assert_called_once_with(3)
