@@ -106,17 +106,19 @@ def _is_succeeding(job: UpkeepJob, now: float) -> bool:
 class Schedule:
     """The schedule during one leader's term. It has that leader's `settings`, and continues from `state`.
 
+    If `state` is empty, the trusted time starts from `last_commit_at`, the time of the latest transaction or 0.
+
     Attributes:
         trusted_time: The latest time from which jobs may count back when they delete.
     """
 
-    def __init__(self, settings: Settings, state: UpkeepState) -> None:
+    def __init__(self, settings: Settings, state: UpkeepState, last_commit_at: float = 0.0) -> None:
         self._settings = settings
         self._members: dict[int, Settings] = {node: dict(each.options) for node, each in state.members.items()}
         self._jobs = {job.name: job for job in state.jobs}
         # Older releases record no trusted time, but the jobs' times show when they last ran.
         times = (max(job.since, job.last_success) for job in state.jobs)
-        self.trusted_time = state.trusted_time or max(times, default=0.0)
+        self.trusted_time = state.trusted_time or max(times, default=last_commit_at)
         self._trusted_at: float | None = None  # the monotonic time of the last update
         # Failed exits since each job's last pass. A new leader retries immediately: it may not have the fault.
         self._exits: Counter[str] = Counter()

@@ -27,6 +27,7 @@ from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restar
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.admin_pb2 import UpkeepSettings, UpkeepState, UpkeepStatus
 from raftstorage.proto.storage_pb2 import CatalogCommand, Command
+from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
 
 log = logging.getLogger(__name__)
@@ -143,7 +144,9 @@ class Supervisor:
 
     def _begin_term(self) -> _Term:
         members = MemberPoller(self._cluster_id, self._list_other_members)
-        schedule = Schedule(self._options.settings, self.read_state())
+        last = max(engine.last_tid for engine in self._driver.databases.engines.values())
+        last_commit_at = min(max(0.0, tid_to_seconds(last)), self._clock.now())
+        schedule = Schedule(self._options.settings, self.read_state(), last_commit_at)
         return _Term(self._driver.term, schedule, members, asyncio.create_task(members.run()), self.read_state())
 
     def _end_term(self) -> None:

@@ -233,6 +233,12 @@ def test_the_trusted_time_starts_from_the_jobs_of_an_older_release():
     assert schedule.trusted_time == START
 
 
+def test_the_first_trusted_time_is_that_of_the_last_commit():
+    schedule = Schedule(SETTINGS, UpkeepState(), last_commit_at=START)
+    schedule.plan(Observation(START + 400 * DAY, MockCluster().members))
+    assert schedule.trusted_time == START
+
+
 def test_a_clock_that_was_a_year_ahead_postpones_nothing_for_long():
     cluster = MockCluster(SETTINGS | {"verify-every": "1"})
     cluster.now += 365 * DAY
