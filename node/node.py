@@ -270,6 +270,7 @@ class Node:
             limits=limits,
             metrics=self.metrics,
             clock=clock.now,
+            clock_report=clock.report,
             room=disk.level_for_writes,
             versions=self.versions,
             level=lambda: driver.membership.level,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
+from math import inf
 
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS
 from raftstorage.proto.upkeep import (
     ERROR_REPORT,
     MAX_REPORT_CHARS,
@@ -56,7 +58,13 @@ def limit_time(now: float) -> float:
     return now if trusted is None else min(now, float(trusted) + MAX_TIME_RATE * (time.monotonic() - _started_at))
 
 
-_started_at = time.monotonic()
+def find_time_limit() -> float:
+    """Return the trusted time if the supervising node did not trust the clock when it started this job, or 0."""
+    trusted = float(os.environ.get(TRUSTED_TIME_VARIABLE, inf))
+    return limit_time(time.time()) if trusted < _clock_at_start - MAX_CLOCK_SKEW_SECONDS else 0.0
+
+
+_started_at, _clock_at_start = time.monotonic(), time.time()
 _reporter = _Reporter()
 report_progress = _reporter.report_progress
 report_pass = _reporter.report_pass

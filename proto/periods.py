@@ -10,7 +10,13 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, NOW_TOLERANCE_SECONDS, format_tid_time, timestamp_tid
+from raftstorage.proto.tids import (
+    MAX_CLOCK_SKEW_SECONDS,
+    NOW_TOLERANCE_SECONDS,
+    format_tid_time,
+    previous_tid,
+    timestamp_tid,
+)
 
 #: Beyond this number, the two oldest periods are merged. That refuses more times, and removes nothing.
 MAX_PERIODS = 100
@@ -45,8 +51,8 @@ def time_to_tid(
     """Return the tid up to which transactions had been committed by a time. Do not call this for a given tid.
 
     Args:
-        requested: The time, in the format of a tid. A time in the future can only mean a transaction's timestamp,
-            and is returned unchanged.
+        requested: The time, in the format of a tid. The exact timestamp of a transaction that is dated in the
+            future is returned unchanged.
         last: The tid of the latest transaction.
         periods: The recorded periods of the database.
         now: The current time, in Unix seconds.
@@ -58,10 +64,19 @@ def time_to_tid(
         AmbiguousTime: The time is in a period of wrong tids.
     """
     future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    if requested > future:
-        return requested
     period = next((each for each in merge_periods(periods) if each.start < requested <= each.end), None)
-    if accepts_now and (period or last > future) and requested >= timestamp_tid(now - NOW_TOLERANCE_SECONDS):
+    # The local clock may be behind, so a time that seems to be in the future may still be in a period.
+    if requested > future and (
+        period is None
+        or find_next is None
+        or (requested <= last and find_next(previous_tid(requested)) == requested)
+    ):
+        return requested
+    if (
+        accepts_now
+        and (period or last > future)
+        and timestamp_tid(now - NOW_TOLERANCE_SECONDS) <= requested <= future
+    ):
         return last
     if find_next is None:
         return requested if period is None else period.start
@@ -87,6 +102,15 @@ def merge_periods(periods: Iterable[WrongPeriod], limit: int = MAX_PERIODS) -> P
     if (extra := len(merged) - limit) > 0:
         merged[: extra + 1] = [WrongPeriod(merged[0].start, merged[extra].end)]
     return tuple(merged)
+
+
+def update_periods(known: Periods, current: Periods) -> Periods:
+    """Return a backup's periods after a run. The database's `current` periods replace those that they touch.
+
+    A database narrows a period once its clock has shown which side of a step was wrong.
+    """
+    kept = (old for old in known if not any(old.start <= new.end and new.start <= old.end for new in current))
+    return merge_periods(each for each in (*kept, *current) if each.start < each.end)
 
 
 def decode_periods(message: pb.WrongPeriods) -> Periods:

@@ -1738,7 +1738,7 @@ class CommitCommand(_message.Message):
     def __init__(self, transaction_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., fragments: _Optional[int] = ...) -> None: ...
 
 class PeriodsCommand(_message.Message):
-    __slots__ = ("ended", "current")
+    __slots__ = ("ended", "current", "step")
     class Current(_message.Message):
         __slots__ = ("period", "tid")
         PERIOD_FIELD_NUMBER: _ClassVar[int]
@@ -1746,11 +1746,26 @@ class PeriodsCommand(_message.Message):
         period: WrongPeriod
         tid: bytes
         def __init__(self, period: _Optional[_Union[WrongPeriod, _Mapping]] = ..., tid: _Optional[bytes] = ...) -> None: ...
+    class Step(_message.Message):
+        __slots__ = ("period", "tid", "at", "seconds", "total_seconds")
+        PERIOD_FIELD_NUMBER: _ClassVar[int]
+        TID_FIELD_NUMBER: _ClassVar[int]
+        AT_FIELD_NUMBER: _ClassVar[int]
+        SECONDS_FIELD_NUMBER: _ClassVar[int]
+        TOTAL_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        period: WrongPeriod
+        tid: bytes
+        at: float
+        seconds: float
+        total_seconds: float
+        def __init__(self, period: _Optional[_Union[WrongPeriod, _Mapping]] = ..., tid: _Optional[bytes] = ..., at: _Optional[float] = ..., seconds: _Optional[float] = ..., total_seconds: _Optional[float] = ...) -> None: ...
     ENDED_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
     ended: WrongPeriods
     current: PeriodsCommand.Current
-    def __init__(self, ended: _Optional[_Union[WrongPeriods, _Mapping]] = ..., current: _Optional[_Union[PeriodsCommand.Current, _Mapping]] = ...) -> None: ...
+    step: PeriodsCommand.Step
+    def __init__(self, ended: _Optional[_Union[WrongPeriods, _Mapping]] = ..., current: _Optional[_Union[PeriodsCommand.Current, _Mapping]] = ..., step: _Optional[_Union[PeriodsCommand.Step, _Mapping]] = ...) -> None: ...
 
 class JointCommand(_message.Message):
     __slots__ = ("participants",)

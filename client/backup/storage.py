@@ -117,7 +117,7 @@ class BackupStorage:
             raise BackupError(f"no backup found at {place}")
         manifest = self._archive.manifest
         self._point = self._archive.resolve_point(at)
-        self._wrong_periods = manifest.wrong_periods  # for `cluster.times`
+        self._list_wrong_periods = self._archive.list_wrong_periods  # for `cluster.times`
         self._parts = manifest.restore_chain(self._point)  # oldest segment first
         self._lock = threading.RLock()
         self._location = place

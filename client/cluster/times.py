@@ -30,7 +30,7 @@ def read_storage_periods(storage: Any) -> Periods:
     """Return the periods of any ZODB storage. Only databases of this package and their backups record them."""
     if isinstance(cluster := getattr(storage, "cluster", None), Cluster):
         return read_periods(cluster)
-    return tuple(getattr(storage, "_wrong_periods", ()))
+    return tuple(getattr(storage, "_list_wrong_periods", tuple)())
 
 
 def resolve_time(storage: Any, requested: bytes, *, accepts_now: bool = True) -> bytes:

@@ -20,6 +20,8 @@ def apply_periods(
     stored = pb.PeriodsCommand(ended=encode_periods(ended))
     if (latest := command if command.HasField("current") else state.periods).current.tid:
         stored.current.CopyFrom(latest.current)
+    if (latest := command if command.HasField("step") else state.periods).step.tid:
+        stored.step.CopyFrom(latest.step)
     state.periods = stored
     state.shared.format = max(state.shared.format, FILLING_FORMAT)
     changes.append(("meta", PERIODS_KEY, seal(stored.SerializeToString(deterministic=True))))
@@ -27,6 +29,6 @@ def apply_periods(
 
 
 def list_periods(state: EngineState) -> pb.WrongPeriods:
-    """Return all periods, including the period that has not ended."""
-    current = [state.periods.current.period] if state.periods.current.tid else []
-    return pb.WrongPeriods(periods=[*state.periods.ended.periods, *current])
+    """Return all periods, including those that may still change."""
+    pending = (each.period for each in (state.periods.current, state.periods.step) if each.HasField("period"))
+    return pb.WrongPeriods(periods=[*state.periods.ended.periods, *pending])

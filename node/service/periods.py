@@ -1,12 +1,21 @@
-"""Notices on the leader that a database's tids are ahead of the clock, and records that period in the log."""
+"""Notices on the leader that a database's tids do not show the time, and records those periods in the log.
+
+There are two kinds of evidence: the last tid is ahead of the clock, or the clock steps against the monotonic
+clock. Neither shows which side is wrong, so a period covers both. It shrinks only if the clock steps back to
+where it was, which shows that the time between the two steps was wrong.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
+from typing import NamedTuple
 
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.proto import PERIODS_LEVEL
@@ -16,70 +25,157 @@ from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, format_tid_time,
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_SECONDS = 0.5
+#: Smaller steps of the clock are ignored.
+MIN_STEP_SECONDS = MAX_CLOCK_SKEW_SECONDS
 #: A clock that shows a time before 2020 has been reset, and says nothing about earlier transactions.
 MIN_PLAUSIBLE_TIME = 1_577_836_800.0
+#: The search for a gap between tids runs on the event loop. After this many seeks, no tid counts as right.
+MAX_GAP_SEEKS = 1000
+#: The monotonic clocks with and without the time that the machine slept. Linux and macOS name them differently.
+_UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_AWAKE_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
+
+
+class _Check(NamedTuple):
+    """What a leader saw at one check.
+
+    Attributes:
+        offset: The clock minus the machine's uptime.
+        last: The last tid.
+        since: The last tid when the clock last stepped or was confirmed, or when the term began.
+    """
+
+    term: int
+    offset: float
+    last: bytes
+    since: bytes
+    report: ClockReport
 
 
 class PeriodRecorder:
-    """Records the periods of one database. `clock` returns the time from which tids are derived.
+    """Records the periods of one database. `clock` returns the time from which tids are derived."""
 
-    Either the tids are ahead or the clock is behind, and the node cannot tell which. A period therefore begins at
-    the last transaction that is dated before the clock, unless the clock later proves that it was behind.
-    """
-
-    def __init__(self, driver: DatabaseDriver, level: Callable[[], int], clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        driver: DatabaseDriver,
+        level: Callable[[], int],
+        clock: Callable[[], float],
+        report: Callable[[], ClockReport],
+    ) -> None:
         self._driver = driver
         self._level = level
         self._clock = clock
+        self._report = report
         self._next_check = -inf
         self._proposed = 0, 0  # the term and index of the latest proposal
-        self._offset_before = inf  # the clock minus the monotonic time, at the last check outside a period
-        self._has_jumped_back = False  # the current period began with a jump of the clock
+        self._previous: _Check | None = None
 
-    def tick(self, monotonic: float) -> None:
-        driver = self._driver
+    def tick(self) -> None:
+        driver, monotonic = self._driver, asyncio.get_running_loop().time()
         if monotonic < self._next_check or not driver.is_ready_leader or self._level() < PERIODS_LEVEL:
             return
         self._next_check = monotonic + CHECK_INTERVAL_SECONDS
         state = driver.engine.state
         # A copy gets the periods of its source, whose clock has dated the transactions.
-        is_copy = state.is_filling or state.site_role.following or state.site_role.stopped
-        if is_copy or self._proposed > (driver.term, driver.applied_index):
-            return
-        if (command := self._find_change(monotonic)) is not None:
-            with suppress(NotLeader):  # leadership is being transferred
-                self._proposed = driver.term, driver.propose(pb.Command(periods=command).SerializeToString())
+        if state.is_filling or state.site_role.following or state.site_role.stopped:
+            self._previous = None
+        elif self._proposed <= (driver.term, driver.applied_index):
+            slept = round(time.clock_gettime(_UPTIME_CLOCK) - time.clock_gettime(_AWAKE_CLOCK))
+            if (command := self.find_change(monotonic + slept)) is not None:
+                with suppress(NotLeader):  # leadership is being transferred
+                    self._proposed = driver.term, driver.propose(pb.Command(periods=command).SerializeToString())
 
-    def _find_change(self, monotonic: float) -> pb.PeriodsCommand | None:
+    def find_change(self, uptime: float) -> pb.PeriodsCommand | None:
+        """Compare the clock with `uptime` and with the tids, and return the change to the periods, if any."""
         state, now = self._driver.engine.state, self._clock()
-        last, current = state.last_tid, state.periods.current
-        command = pb.PeriodsCommand(current=current)
+        last = state.last_tid
+        check = _Check(self._driver.term, now - uptime, last, last, self._report())
+        previous = self._previous if self._previous and self._previous.term == check.term else check
+        stored = pb.PeriodsCommand(current=state.periods.current, step=state.periods.step)
+        command = pb.PeriodsCommand(current=stored.current, step=stored.step)
+        seconds = check.offset - previous.offset
+        if abs(seconds) > MIN_STEP_SECONDS:
+            log.warning("the clock has stepped by %+.0f s", seconds)
+            self._record_step(command, previous, check, now, seconds)
+        else:
+            if stored.step.seconds > 0 and now < stored.step.at - MAX_CLOCK_SKEW_SECONDS:
+                self._cancel_step(command, now)  # the clock was set back during a restart or a change of leader
+            if not check.report.is_confirmed:
+                check = check._replace(since=previous.since)
+        self._previous = check
+        self._update_current(command, check, now)
+        return None if command == stored else command
+
+    def _record_step(
+        self, command: pb.PeriodsCommand, previous: _Check, check: _Check, now: float, seconds: float
+    ) -> None:
+        step, current, before = command.step, command.current, now - seconds
+        is_return = abs(step.seconds + seconds) <= MAX_CLOCK_SKEW_SECONDS
+        if seconds > 0 and current.tid and check.last <= timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS):
+            # The tids only seemed to be ahead, because the clock was behind.
+            if is_return and step.tid <= current.tid:
+                current.period.start = step.tid
+            elif not step.tid:
+                current.period.start = max(current.period.start, self._find_tid_before(before))
+        if is_return:
+            self._cancel_step(command, now)
+            return
+        if step.HasField("period"):
+            command.ended.periods.append(step.period)
+        total = step.total_seconds + seconds
+        step.CopyFrom(pb.PeriodsCommand.Step(tid=previous.last, at=now, seconds=seconds, total_seconds=total))
+        if seconds > 0 and not previous.report.is_confirmed:
+            step.period.start, step.period.end = previous.since, max(check.last, timestamp_tid(now))
+        elif seconds < 0 and check.last != previous.since:
+            start = self._find_start(check, now, -seconds)
+            step.period.start, step.period.end = start, max(check.last, timestamp_tid(before))
+        if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
+            command.ended.periods.extend([step.period] if step.HasField("period") else [])
+            step.CopyFrom(pb.PeriodsCommand.Step())
+
+    def _cancel_step(self, command: pb.PeriodsCommand, now: float) -> None:
+        """Replace the step's period by the time for which the clock was wrong, which may be empty."""
+        start, last = command.step.tid, self._driver.engine.state.last_tid
+        command.ended.periods.add(start=start, end=start if last == start else max(last, timestamp_tid(now)))
+        command.step.CopyFrom(pb.PeriodsCommand.Step())
+
+    def _update_current(self, command: pb.PeriodsCommand, check: _Check, now: float) -> None:
+        """Begin, extend or end the period in which the last tid is ahead of the clock."""
+        current, period, last = command.current, command.current.period, check.last
         if last > timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS):
-            start = last if now < MIN_PLAUSIBLE_TIME else self._find_tid_before(now)
-            if current.tid and current.period.start <= start and last <= current.period.end:
-                return None
-            log.warning("the last transaction is dated %s, which is ahead of the clock", format_tid_time(last))
             if not current.tid:
-                self._has_jumped_back = now - monotonic < self._offset_before - MAX_CLOCK_SKEW_SECONDS
-            command.current.tid = current.tid or last
-            command.current.period.start = min(start, current.period.start or start)
-            command.current.period.end = max(last, timestamp_tid(tid_to_seconds(last) + MAX_CLOCK_SKEW_SECONDS))
-            return command
-        if not current.tid:
-            self._offset_before, self._has_jumped_back = now - monotonic, False
-            return None
-        if last > timestamp_tid(now):
-            return None
-        # If the clock has returned to where it was, the earlier transactions have the right time.
-        was_behind = self._has_jumped_back and abs(now - monotonic - self._offset_before) <= MAX_CLOCK_SKEW_SECONDS
-        start = current.tid if was_behind else current.period.start
-        if last != current.tid:  # these commits may have happened at any time until now
-            command.ended.periods.add(start=start, end=max(current.period.end, timestamp_tid(now)))
-        elif start != last:
-            command.ended.periods.append(current.period)
-        command.current.Clear()
-        command.current.SetInParent()
-        return command
+                log.warning("the last transaction is dated %s, which is ahead of the clock", format_tid_time(last))
+                current.tid, period.start = last, last
+                if command.step.seconds >= 0 or not command.step.HasField("period"):  # else that has the start
+                    period.start = self._find_start(check, now, tid_to_seconds(last) - now)
+            if last > period.end:
+                period.end = max(last, timestamp_tid(tid_to_seconds(last) + MAX_CLOCK_SKEW_SECONDS))
+        elif current.tid and last <= timestamp_tid(now):
+            # Later commits may have happened at any time until now.
+            end = last if last == current.tid else max(period.end, timestamp_tid(now))
+            command.ended.periods.add(start=period.start, end=end)
+            current.CopyFrom(pb.PeriodsCommand.Current())
+
+    def _find_start(self, check: _Check, now: float, error: float) -> bytes:
+        """Return the last tid that can be right if the clock has been ahead by `error` seconds.
+
+        A clock that jumps ahead leaves a gap of that size between two tids. Without such a gap, the clock has
+        drifted or has always been wrong.
+        """
+        if now < MIN_PLAUSIBLE_TIME:
+            return check.last
+        latest, tid = self._find_tid_before(now), check.last
+        if check.report.is_disputed:  # another voter's clock may agree with the tids
+            return latest
+        for _ in range(MAX_GAP_SEEKS):
+            seconds = tid_to_seconds(tid) - error + 1
+            first, _ = next(
+                self._driver.engine.state.store.scan("transactions", timestamp_tid(seconds)), (tid, b"")
+            )
+            if first >= tid:
+                return min(latest, self._find_tid_before(seconds))
+            tid = first
+        return Z64
 
     def _find_tid_before(self, now: float) -> bytes:
         found = next(self._driver.engine.state.store.scan_back("transactions", timestamp_tid(now)), None)

@@ -29,6 +29,7 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tracing import Tracing
 from raftstorage.node.pack.packer import SUBSCRIBER_TIMEOUT_SECONDS
 from raftstorage.node.pack.scheduler import PackScheduler
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.process.runtime import connection_limit
 from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
@@ -125,6 +126,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         full_peers: A live collection of the connected peers that report a full disk.
         tracing: Set if this process traces commits.
         shared: The resources of the node's other databases. The first service creates them.
+        clock_report: Returns whether the other voters agree with `clock`.
     """
 
     _tick_seconds = TICK_SECONDS
@@ -153,6 +155,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         full_peers: Collection[int] = (),
         tracing: Tracing | None = None,
         shared: SharedResources | None = None,
+        clock_report: Callable[[], ClockReport] = ClockReport,
     ) -> None:
         bounds = bounds or AdmissionLimits()
         self.shared = shared or SharedResources(driver.node, metrics, limits, bounds, self._tick_seconds)
@@ -234,7 +237,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             driver, level, clock, self._engine_errors_are_fatal, self._activity_count, work_clock,
             pack_wait_seconds, scarce, self._is_gil_contended, slices=self.shared.pack_slices,
         )  # fmt: skip
-        self._periods = PeriodRecorder(driver, level, clock)
+        self._periods = PeriodRecorder(driver, level, clock, clock_report)
         subscriptions = SubscriptionHandlers(driver, self._admission, level, clock)
         tier = TierHandlers(driver, self._reads, self.shared.tier_reader, level, clock, scarce, full_peers)
         self.warm_list = WarmList()
@@ -406,9 +409,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def _on_leader_ready(self) -> None:
         self._ticked[self] = None  # the previous leader may have left orphaned fragments
         self._coordinator.on_leader_ready()
-        self._periods.tick(
-            asyncio.get_running_loop().time()
-        )  # an embedded database may close before its first tick
+        self._periods.tick()  # an embedded database may close before its first tick
         self._deferred.serve()
         self.broadcast_leader()
 
@@ -459,7 +460,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """Handle timeouts and periodic work, and return whether the service needs the next tick too."""
         with self._engine_errors_are_fatal():
             self._coordinator.tick(current_time)
-            self._periods.tick(current_time)
+            self._periods.tick()
         self._writes.tick(current_time)
         self._reads.tick(current_time)
         self._deferred.tick(current_time)

@@ -21,7 +21,15 @@ from raftstorage.ops.supervision import limit_time, report_error
 from raftstorage.proto.periods import time_to_tid
 from raftstorage.proto.retention import Retention as Retention
 from raftstorage.proto.retention import parse_retention as parse_retention
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, next_tid, previous_tid, timestamp_tid
+from raftstorage.proto.tids import (
+    MAX_CLOCK_SKEW_SECONDS,
+    MAX_TID,
+    Z64,
+    next_tid,
+    previous_tid,
+    tid_to_seconds,
+    timestamp_tid,
+)
 
 log = logging.getLogger(__name__)
 
@@ -184,14 +192,16 @@ def _find_reference_time(archive: Archive, now: float) -> float:
 
 
 def _plan(archive: Archive, keep: Retention, now: float, keep_from: bytes = MAX_TID) -> Plan:
+    manifest, periods = archive.manifest, archive.list_wrong_periods()
+    ends = set(period_end_times(keep, datetime.fromtimestamp(now, UTC)))
+    # The time in a period of wrong tids may not have passed, so the points that were due at its start stay too.
+    horizon = timestamp_tid(min(ends).timestamp() if ends else now)
+    for start in (max(0.0, tid_to_seconds(each.start)) for each in periods if each.end > horizon):
+        ends.update(period_end_times(keep, datetime.fromtimestamp(start, UTC)))
     # Use the last tid of each period's final minute. The tid just before midnight would not do: tids count every
     # month as 31 days, so that tid can fall on a day that does not exist.
-    period_ends = (
-        timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4
-        for end in period_end_times(keep, datetime.fromtimestamp(now, UTC))
-    )
-    manifest, cutoff = archive.manifest, timestamp_tid(now - keep.days * 86400)
-    limit = time_to_tid(cutoff, manifest.last, manifest.wrong_periods, now, find_next=None)
+    period_ends = (timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4 for end in ends)
+    limit = time_to_tid(timestamp_tid(now - keep.days * 86400), manifest.last, periods, now, find_next=None)
     if not keep.days and now >= manifest.limit_clock(float("inf")):
         limit = manifest.last  # a float cannot represent every tid
     return plan_prune(archive, min(limit, keep_from), period_ends)

@@ -96,7 +96,7 @@ def restore_transactions(
         if has_mark := has_backup_mark(archive):
             gc_marker.store_mark(target)
         last = archive.read_despite_merges(point, restore_rest)
-        copy_periods(archive.manifest.wrong_periods, target, last or target.read_point())
+        copy_periods(archive.list_wrong_periods(), target, last or target.read_point())
         skip_issued_oids(archive, target)
         end_copy(target, last or target.read_point())
         if has_mark or gc_marker.has_mark(target):

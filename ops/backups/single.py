@@ -58,7 +58,7 @@ def format_point_in_time(last: bytes) -> str:
 def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     """List the points in time that can be restored. Unless `as_json` is set, problems go to standard error."""
     problems = archive.exclude_corrupt_segments()
-    manifest, periods = archive.manifest, archive.manifest.wrong_periods
+    manifest, periods = archive.manifest, archive.list_wrong_periods()
     spans = [(format_tid_time(first), format_tid_time(last), every) for first, last, every in archive.spans()]
     blobs = [each for _, each in archive.blobs()]
     bytes_ = sum(part.size for part in manifest.parts) + sum(blobs)

@@ -34,9 +34,10 @@ from raftstorage.ops.backups.source_site import (
     primary_promoted_at,
     read_source,
 )
+from raftstorage.ops.supervision import find_time_limit
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
-from raftstorage.proto.periods import Periods, merge_periods
+from raftstorage.proto.periods import Periods, update_periods
 from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
@@ -129,7 +130,7 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Ru
         new,
         recorded=_next_position(old, source.position, old.last),
         keeps_garbage=old.keeps_garbage or run.keeps_garbage,
-        wrong_periods=merge_periods(old.wrong_periods + run.wrong_periods),
+        wrong_periods=update_periods(old.wrong_periods, run.wrong_periods),
     )
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
@@ -158,6 +159,7 @@ def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manif
         packs=_last_pack_number(old, cluster),
         checked=complete_at,
         database_time=complete_at,
+        trusted_time=find_time_limit(),
     )
 
 
@@ -336,7 +338,7 @@ class _Run:
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
-                wrong_periods=merge_periods(old.wrong_periods + self.wrong_periods),
+                wrong_periods=update_periods(old.wrong_periods, self.wrong_periods),
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

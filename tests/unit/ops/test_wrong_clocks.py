@@ -29,7 +29,7 @@ from raftstorage.ops.cli import app
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.periods import MAX_PERIODS, WrongPeriod, merge_periods
-from raftstorage.proto.tids import timestamp_tid
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, timestamp_tid
 from raftstorage.proto.upkeep import TRUSTED_TIME_VARIABLE
 from typer.testing import CliRunner
 
@@ -89,7 +89,7 @@ def build(directory: Path, state: str, monkeypatch: pytest.MonkeyPatch, step: fl
     """Commit on a single node, whose directory the tests then open as an embedded database."""
     clock, (errors, afterwards) = SimulatedTime(monkeypatch, START), STATES[state]
     real, tids, is_recorded = clock.now, [], threading.Event()
-    find_change = PeriodRecorder._find_change
+    find_change = PeriodRecorder.find_change
 
     def observe(self: PeriodRecorder, monotonic: float) -> Any:
         change = None if "older software" in state else find_change(self, monotonic)  # a mock of that software
@@ -101,18 +101,23 @@ def build(directory: Path, state: str, monkeypatch: pytest.MonkeyPatch, step: fl
         nodes.call(lambda: (clock.set(seconds), is_recorded.clear()))
         assert is_recorded.wait(30)
 
-    monkeypatch.setattr(PeriodRecorder, "_find_change", observe)
+    monkeypatch.setattr(PeriodRecorder, "find_change", observe)
     monkeypatch.setattr("raftstorage.node.service.periods.CHECK_INTERVAL_SECONDS", 0)
+    if step < MAX_CLOCK_SKEW_SECONDS:  # only the errors then look like steps
+        monkeypatch.setattr("raftstorage.node.service.periods.MIN_STEP_SECONDS", MAX_CLOCK_SKEW_SECONDS)
     with closing(Nodes(directory, count=1)) as nodes, open_database(nodes.addresses) as db:
         for value, error in enumerate(errors, 1):
             set_clock(real + value * step + error)
             with db.transaction() as connection:
                 connection.root().setdefault("folder", PersistentMapping())["value"] = value
             tids.append(db.storage.lastTransaction())
+            nodes.call(is_recorded.clear)
+            assert is_recorded.wait(30)
         set_clock(real + 5 * step + afterwards)
         site = Site(directory, real + 2.5 * step, tids[1], clock.now)
         command("backup", "make", site.backup, "--from", nodes.addresses)
         command("backup", "make", f"{site.backup}-all", "--from", nodes.addresses, "--all")
+    clock.date_files(directory)
     (directory / "node-1").rename(directory / "db")
     return site
 
@@ -254,7 +259,7 @@ def test_deletions_go_on_and_keep_the_state_of_their_cutoff(
 def test_a_backup_lists_its_periods_and_an_earlier_restore_has_none(built: tuple[str, Site], site: Site) -> None:
     periods = Archive(open_store(site.backup)).manifest.wrong_periods
     assert len(periods) == (built[0] != "right" and "older software" not in built[0])
-    assert command("backup", "list", site.backup).count("by tid only") == len(periods)
+    assert command("backup", "list", site.backup).count("by tid only") == (built[0] != "right")
     for period in periods if "ahead" in built[0] else ():
         assert read_value(site.address, period.start) == 1
         command("restore", site.backup, "--at", period.start.hex(), "--dir", site.directory / "new")
@@ -264,17 +269,21 @@ def test_a_backup_lists_its_periods_and_an_earlier_restore_has_none(built: tuple
 
 
 @pytest.mark.parametrize("built", ["right"], indirect=True)
-@pytest.mark.parametrize("witness", ["the node", "the store"])
+@pytest.mark.parametrize("witness", ["the node", "the node's backup job", "the store"])
 def test_a_clock_that_is_a_year_ahead_deletes_nothing(
     site: Site, witness: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimulatedTime(monkeypatch, START)
     clock.set(site.now + 400 * DAY)
-    command("backup", "make", site.backup, "--from", site.address)
+    with monkeypatch.context() as job:
+        if witness == "the node's backup job":
+            job.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
+            job.setattr("raftstorage.ops.supervision._clock_at_start", clock.now)
+        command("backup", "make", site.backup, "--from", site.address)
     if witness == "the node":
         monkeypatch.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
         command("pack", "--addresses", site.address, "--days", "7")
-    else:
+    elif witness == "the store":
         clock.set(site.now)
     clock.date_files(Path(site.backup))
     clock.set(site.now + 400 * DAY)
@@ -282,10 +291,36 @@ def test_a_clock_that_is_a_year_ahead_deletes_nothing(
     assert read_backup(site, site.tid.hex()) == read_value(site.address, site.tid) == 2
 
 
+def test_commands_delete_nothing_after_a_running_node_has_seen_its_clock_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(STATES, "is ahead", ((0, 0, 0, 400 * DAY), 400 * DAY))
+    site = build(tmp_path, "is ahead", monkeypatch, step=2)
+    command("pack", "--addresses", site.address, "--days", "7")
+    command("backup", "prune", site.backup, "--keep", "7d")
+    assert read_backup(site, site.tid.hex()) == read_value(site.address, site.tid) == 2
+
+
+@pytest.mark.parametrize("path", ["BackupStorage", "restore", "restore --all", "a restored copy"])
+@pytest.mark.parametrize("built", ["was ahead, and older software recorded nothing"], indirect=True)
+def test_the_store_exposes_an_unrecorded_period(site: Site, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    SimulatedTime(monkeypatch, START).set(site.now + DAY)
+    with pytest.raises(ValueError, match=REFUSAL):
+        PATHS[path](site, site.when.isoformat())
+
+
+@pytest.mark.parametrize("built", ["was ahead, and real time has caught up"], indirect=True)
+def test_a_restore_on_a_machine_whose_clock_is_behind_refuses(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    SimulatedTime(monkeypatch, START).set(site.now - 30 * DAY)
+    with pytest.raises(ValueError, match=REFUSAL):
+        restore(site, site.when.isoformat())
+
+
 def test_a_clock_that_returns_leaves_the_earlier_times_usable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site = build(tmp_path, "was behind", monkeypatch, step=2)
+    monkeypatch.setitem(STATES, "returned", (STATES["was behind"][0], 0))
+    site = build(tmp_path, "returned", monkeypatch, step=2)
     (period,) = Archive(open_store(site.backup)).manifest.wrong_periods
     assert read_value(site.address, period.start) == 1
 

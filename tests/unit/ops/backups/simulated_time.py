@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from raftstorage.node.embedded import service
 from raftstorage.node.monitoring import activity
 from raftstorage.node.peers import clock
-from raftstorage.node.service import storage
+from raftstorage.node.service import periods, storage
 
 DAY = 86400
 
@@ -27,6 +27,8 @@ class SimulatedTime:
         self.set(datetime.fromisoformat(start).replace(tzinfo=UTC).timestamp())
         real = time.time
         monkeypatch.setattr(time, "time", lambda: self._offset + time.monotonic())
+        # Moving this clock stands for time that has passed, which a node must not take for a step of its clock.
+        monkeypatch.setattr(periods, "MIN_STEP_SECONDS", float("inf"))
         # These modules bind the clock as a default argument.
         for module in (service, activity, clock, storage):
             for _, cls in inspect.getmembers(module, inspect.isclass):

@@ -1,0 +1,171 @@
+"""A model of one node with a faulty clock. A time must give the state of that real time, or be refused."""
+
+from __future__ import annotations
+
+import random
+from bisect import bisect_right
+from itertools import product
+from math import inf
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from raftstorage.node.engine.periods import apply_periods, list_periods
+from raftstorage.node.peers.clock import ClockReport
+from raftstorage.node.service.periods import PeriodRecorder
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.periods import AmbiguousTime, Periods, decode_periods, time_to_tid, update_periods
+from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
+
+START, INTERVAL, HOUR = 1_800_000_000.0, 600, 3600
+
+
+class MockNode:
+    """Runs the real recorder on a mock driver and store. The oracle is `times`, the real time of each commit."""
+
+    def __init__(self, error: float = 0.0) -> None:
+        self.real, self.error, self.report = START, error, ClockReport()
+        self.tids: list[bytes] = []
+        self.times: list[float] = []
+        self.backup: Periods = ()
+        store = SimpleNamespace(
+            scan=lambda _, start: ((tid, b"") for tid in self.tids if tid >= start),
+            scan_back=lambda _, start: ((tid, b"") for tid in reversed(self.tids) if tid <= start),
+        )
+        self.state: Any = SimpleNamespace(
+            last_tid=Z64, periods=pb.PeriodsCommand(), store=store, shared=SimpleNamespace(format=0)
+        )
+        self.state.supports_level = lambda level: True
+        self.set_error(error, restarts=True)
+
+    def set_error(self, error: float, *, restarts: bool = False) -> None:
+        self.error = error
+        if restarts:
+            driver: Any = SimpleNamespace(term=1, engine=SimpleNamespace(state=self.state))
+            self.recorder = PeriodRecorder(driver, int, lambda: self.real + self.error, lambda: self.report)
+        self.check()
+
+    def check(self) -> None:
+        if (command := self.recorder.find_change(self.real - START)) is not None:
+            apply_periods(self.state, 0, pb.PeriodsCommand.FromString(command.SerializeToString()), [])
+            assert self.recorder.find_change(self.real - START) is None
+        self.backup = update_periods(self.backup, decode_periods(list_periods(self.state)))
+
+    def run(self, hours: float, *, commits: bool = True) -> None:
+        for _ in range(round(hours * HOUR / INTERVAL)):
+            self.real += INTERVAL
+            if commits:
+                self.state.last_tid = max(timestamp_tid(self.real + self.error), next_tid(self.state.last_tid))
+                self.tids.append(self.state.last_tid)
+                self.times.append(self.real)
+            self.check()
+
+    def list_refused(self, hours: float = inf) -> list[float]:
+        """Check every time, in the database and in its backup. Return the refused times, in hours."""
+        refused = set()
+        times = range(int(START) + INTERVAL * 3 // 2, int(min(self.real, START + hours * HOUR)), INTERVAL)
+        for periods, asked in product((decode_periods(list_periods(self.state)), self.backup), times):
+            try:
+                tid = time_to_tid(
+                    timestamp_tid(asked),
+                    self.state.last_tid,
+                    periods,
+                    self.real + self.error,
+                    find_next=lambda tid: self.tids[bisect_right(self.tids, tid)],
+                )
+            except AmbiguousTime:
+                refused.add((asked - START) / HOUR)
+            else:
+                assert bisect_right(self.tids, tid) == bisect_right(self.times, asked), (asked - START) / HOUR
+        return sorted(refused)
+
+
+@pytest.mark.parametrize("has_pause", [False, True])
+@pytest.mark.parametrize("hours", [1, 10])
+@pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR, 400 * 24 * HOUR])
+def test_a_clock_that_steps_and_returns_spoils_only_that_time(error: int, hours: int, has_pause: bool) -> None:
+    node = MockNode()
+    node.run(5)
+    node.set_error(error)
+    node.run(hours)
+    node.run(3 * has_pause, commits=False)
+    node.run(has_pause)
+    # Until the clock returns, the step may have been a correction, so later times count by the new clock.
+    node.list_refused(hours=5 + max(0, error / HOUR))
+    node.set_error(0)
+    assert node.list_refused()[0] > 5
+    node.run(5)
+    refused = node.list_refused()
+    assert refused[0] > 5
+    assert refused[-1] < 5 + hours + 4 * has_pause + max(0, error / HOUR) + 0.2
+
+
+@pytest.mark.parametrize(("at_fault", "at_correction"), product([False, True], repeat=2))
+@pytest.mark.parametrize(("error", "hours"), [(2, 1), (2, 10), (-2, 1)])
+def test_a_clock_may_change_during_a_restart(error: int, hours: int, at_fault: bool, at_correction: bool) -> None:
+    node = MockNode()
+    node.run(5)
+    node.set_error(error * HOUR, restarts=at_fault)
+    node.run(hours)
+    node.set_error(0, restarts=at_correction)
+    node.run(5)
+    assert node.list_refused()[0] > (
+        5 if error > 0 and (at_fault or not at_correction) else 0 if at_correction else 2
+    )
+
+
+@pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR])
+@pytest.mark.parametrize("idle_hours", [0, 3])
+def test_a_clock_that_has_always_been_wrong_is_corrected(error: int, idle_hours: int) -> None:
+    node = MockNode(error)
+    node.run(10)
+    node.run(idle_hours, commits=False)
+    node.set_error(0)
+    node.run(5)
+    assert node.list_refused()[-1] < 16
+
+
+@pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR, 400 * 24 * HOUR, -START])
+def test_a_wrong_clock_that_dates_no_commit_spoils_nothing(error: float) -> None:
+    node = MockNode()
+    node.run(5)
+    node.set_error(error)
+    node.run(1, commits=False)
+    node.set_error(0)
+    node.run(5)
+    assert node.list_refused() == []
+
+
+@pytest.mark.parametrize("error", [-2 * HOUR, -START])
+def test_a_clock_that_is_set_shortly_after_a_start_leaves_earlier_days_usable(error: float) -> None:
+    node = MockNode()
+    node.run(10)
+    node.set_error(error, restarts=True)
+    node.run(1)
+    node.set_error(0)
+    node.run(2)
+    refused = node.list_refused()
+    assert refused[-1] < 11.2
+    assert refused[0] > 8
+
+
+def test_a_leader_that_is_overruled_before_its_first_commit_spoils_nothing() -> None:
+    node = MockNode()
+    node.run(5)
+    node.set_error(400 * 24 * HOUR, restarts=True)
+    node.report = ClockReport(is_confirmed=True)
+    node.set_error(0)
+    node.run(5)
+    assert node.list_refused() == []
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_clock_that_is_wrong_several_times(seed: int) -> None:
+    node, rng = MockNode(), random.Random(seed)
+    node.run(3)
+    for _ in range(3):
+        for error in (*rng.choices([2, -2, 7, -7], k=rng.choice([1, 1, 2])), 0):
+            node.set_error(error * HOUR)
+            for _ in range(2):
+                node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.7)
+        node.list_refused()
