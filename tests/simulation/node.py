@@ -18,6 +18,7 @@ from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 from raftstorage.node.engine.types import ApplyResult, EngineError
 from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.peers.snapshots import receiver_name
 from raftstorage.node.raft.membership import TIMELINE_FEATURE_LEVEL, Member
 from raftstorage.node.raft.types import (
@@ -300,6 +301,7 @@ class SimNode:
             LIMITS,
             metrics(),
             clock=self._wall_clock if self.links is None else self.links.clock.now,
+            clock_report=ClockReport if self.links is None else self.links.clock.report,
             bounds=self.bounds,
             room=disk.level_for_writes,
             level=lambda: self.level,
