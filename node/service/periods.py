@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_SECONDS = 0.5
 #: Smaller steps of the clock are ignored.
 MIN_STEP_SECONDS = MAX_CLOCK_SKEW_SECONDS
+#: A clock that drifts away from a majority is overruled by a step of just over the tolerated skew.
+MAX_OVERRULED_DRIFT_SECONDS = 2 * MAX_CLOCK_SKEW_SECONDS
 #: A clock that shows a time before 2020 has been reset, and says nothing about earlier transactions.
 MIN_PLAUSIBLE_TIME = 1_577_836_800.0
 #: The search for a gap between tids runs on the event loop. After this many seeks, no tid counts as right.
@@ -50,6 +52,10 @@ class _Check(NamedTuple):
     last: bytes
     since: bytes
     report: ClockReport
+
+
+def _is_overruled_drift(check: _Check, seconds: float) -> bool:
+    return check.report.is_confirmed and abs(seconds) <= MAX_OVERRULED_DRIFT_SECONDS
 
 
 class PeriodRecorder:
@@ -94,7 +100,7 @@ class PeriodRecorder:
         stored = pb.PeriodsCommand(current=state.periods.current, step=state.periods.step)
         command = pb.PeriodsCommand(current=stored.current, step=stored.step)
         seconds = check.offset - previous.offset
-        if abs(seconds) > MIN_STEP_SECONDS:
+        if abs(seconds) > MIN_STEP_SECONDS and not _is_overruled_drift(previous, seconds):
             log.warning("the clock has stepped by %+.0f s", seconds)
             self._record_step(command, previous, check, now, seconds)
         else:
@@ -165,7 +171,8 @@ class PeriodRecorder:
         if now < MIN_PLAUSIBLE_TIME:
             return check.last
         latest, tid = self._find_tid_before(now), check.last
-        if check.report.is_disputed:  # another voter's clock may agree with the tids
+        # In a dispute, another voter's clock may agree with the tids.
+        if check.report.is_disputed or _is_overruled_drift(check, error):
             return latest
         for _ in range(MAX_GAP_SEEKS):
             seconds = tid_to_seconds(tid) - error + 1

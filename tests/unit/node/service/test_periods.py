@@ -159,6 +159,16 @@ def test_a_leader_that_is_overruled_before_its_first_commit_spoils_nothing() -> 
     assert node.list_refused() == []
 
 
+def test_a_leader_that_drifts_until_it_is_overruled_leaves_earlier_times_usable() -> None:
+    node = MockNode(60.5)
+    node.report = ClockReport(is_confirmed=True)
+    for number in range(-100, 1):  # commits without a gap
+        node.tids.append(timestamp_tid(START + 40 * number + node.error))
+    node.state.last_tid = node.tids[-1]
+    node.set_error(0)
+    assert [period.start for period in node.backup] == [node.tids[-3]]
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_a_clock_that_is_wrong_several_times(seed: int) -> None:
     node, rng = MockNode(), random.Random(seed)
