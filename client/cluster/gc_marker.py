@@ -13,7 +13,7 @@ import os
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.payload import Record, make_body
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import HISTORY_LEVEL, KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL
+from raftstorage.proto import HISTORY_LEVEL, KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import Z64, next_tid
@@ -107,7 +107,8 @@ def _mark_root(cluster: Cluster) -> bool:
         if record is None:
             return False
         head = pb.Transaction(description=DESCRIPTION)
-        body = make_body(head, {Z64: Record(Z64, root.serial, record)}, {}, in_parts=False)
+        in_parts = cluster.limits.level >= PARTS_LEVEL
+        body = make_body(head, {Z64: Record(Z64, root.serial, record)}, {}, in_parts)
         try:
             tid = cluster.commit(os.urandom(16), body)
         except RequestRefused as refused:

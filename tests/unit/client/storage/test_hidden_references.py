@@ -65,3 +65,12 @@ def test_a_compressed_root_expands_only_up_to_the_limit(monkeypatch):
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_a_root_that_must_be_sent_in_parts_can_be_marked(tmp_path):
+    storage = ClientStorage(f"embedded:{tmp_path}")
+    with closing(ZODB.DB(storage)) as db:
+        with db.transaction() as connection:
+            connection.root()["large"] = bytes(3 << 20)
+        assert gc_marker.mark(storage.cluster)
+        assert gc_marker.is_marked(storage.cluster)
