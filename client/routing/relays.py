@@ -33,6 +33,13 @@ def list_routes(table: ReplicaTable, replica: Replica) -> list[Route]:
     return [Route(each.address, node_id, address) for each in relays[:MAX_RELAYS_PER_SEARCH]]
 
 
+def has_untried_path(table: ReplicaTable, replica: Replica) -> bool:
+    """Return whether `replica` is disconnected, although its direct path or its relays have not failed yet."""
+    if replica.connected:
+        return False
+    return not replica.last_error or bool(list_routes(table, replica) and not replica.relay_error)
+
+
 class SearchSchedule:
     """When to search next for another path to one replica."""
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.routing.relays import has_untried_path
 from raftstorage.client.routing.retry import Call
 from raftstorage.ops.tier.errors import Fenced, NodeCannotRead, TierError
 from raftstorage.proto import storage_pb2 as pb
@@ -18,7 +19,7 @@ from raftstorage.proto.util.text import sanitize_text
 
 #: How long to wait for a node to read the blob store. This exceeds the node's own timeout.
 CHECK_TIMEOUT_SECONDS = 10.0
-PACK_POLL_SECONDS = 0.2
+PACK_POLL_SECONDS = CONNECT_POLL_SECONDS = 0.2
 
 
 class Epoch(NamedTuple):
@@ -128,10 +129,21 @@ class TierCluster:
         """Return each reachable node's store by address. Raises NodeCannotRead if a node cannot read its store."""
         return {address: reply.location for address, reply in self._check_nodes(pb.CheckBlobStore()).items()}
 
+    def _list_reachable_nodes(self) -> list[str]:
+        """Return the connected nodes. Waits for nodes that are still being dialled, which may be up."""
+        table, deadline = self.connection.context.table, time.monotonic() + CHECK_TIMEOUT_SECONDS
+
+        def list_when_settled() -> list[str] | None:
+            if time.monotonic() < deadline and any(has_untried_path(table, r) for r in table.replicas.values()):
+                return None
+            return [replica.address for replica in table.connected()]
+
+        while (addresses := self.connection.run_in_loop(list_when_settled)) is None:
+            time.sleep(CONNECT_POLL_SECONDS)
+        return addresses
+
     def _check_nodes(self, request: pb.CheckBlobStore) -> dict[str, pb.TierReply]:
-        call = Call("check_blob_store", request)
-        table = self.connection.context.table
-        addresses = self.connection.run_in_loop(lambda: [replica.address for replica in table.connected()])
+        call, addresses = Call("check_blob_store", request), self._list_reachable_nodes()
         deadline = time.monotonic() + CHECK_TIMEOUT_SECONDS
         replies = {}
         for address, waiter in [(address, self.connection.post(address, call)) for address in addresses]:

@@ -19,12 +19,16 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import session
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify
 from raftstorage.ops.admin.members import change_members, list_members
+from raftstorage.ops.tier.cluster import TierCluster
+from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import new_token
+from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel, open_relay, open_stream
 from raftstorage.proto.transport.http2 import PREFACE
@@ -281,6 +285,17 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
         run("verify", address)
         run("backup", str(tmp_path / "backup"), "--from", address)
         run("pack", address, "--days", "30")
+
+
+def test_the_offloader_checks_the_members_whose_relays_are_not_up_yet(tmp_path):
+    with start_gated_nodes(tmp_path, blob_store=str(tmp_path / "store"), **STABLE) as nodes:
+        (tmp_path / "store").mkdir(exist_ok=True)
+        address = nodes.open_entrance(nodes.wait_for_leader()).address
+        nodes.set_mode("silent")
+        with open_cluster(address, "offloaders", SECONDS, read_only=False) as connection:
+            cluster = TierCluster(connection)
+            Ownership(cluster, DirectoryStore(tmp_path / "store")).begin_epoch()
+            assert len(cluster.reader_locations()) == 3
 
 
 def test_a_catalog_follows_several_leaders_through_one_address(tmp_path):
