@@ -27,12 +27,14 @@ LANES = (
         "blob-store": features.check_blob_store,
         "backup-volume": recovery.check_backup_volume,
         "reinstall": operations.check_reinstall,
+    },
+    {
         "restore": recovery.check_restore,
         "upgrade": features.check_upgrade,
         "outside": outside.check_outside,
     },
     {"alerts": alerts.check_alerts},
 )
-CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2]
+CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3]
 #: The checks that need the S3 server.
 WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "alerts"}

@@ -11,11 +11,13 @@ from tests.kubernetes.release import NAMESPACE, Release
 
 #: The address of the Kubernetes machine, as seen from the application's network namespace.
 EXTERNAL = "10.77.0.1"
-ENTER = "nsenter --net=/run/netns/outside"
+ENTER = "nsenter --net=/run/outside"
 #: The application's only routes lead to the Kubernetes machine, whose DNS server it may not use.
+#: `ip netns add` would mount over the pods' namespaces, which containerd could then not remove.
 NETWORK = f"""
-ip netns add outside
-ip link add outside0 type veth peer name outside1 netns outside
+touch /run/outside
+unshare --net=/run/outside true
+ip link add outside0 type veth peer name outside1 netns /run/outside
 ip address add {EXTERNAL}/24 dev outside0
 ip link set outside0 up
 {ENTER} sh -ec 'ip link set lo up; ip link set outside1 up; ip address add 10.77.0.2/24 dev outside1
@@ -29,8 +31,9 @@ from raftstorage.client import ClientStorage
 
 db = ZODB.DB(ClientStorage(sys.argv[1] + "/shop", tls="certs/shop"))
 for node in ("1", "2", "3"):
-    transfer = ["raftstorage", "transfer-leader", node, "--addresses", sys.argv[1], "--tls", "certs/operator"]
-    subprocess.run(transfer, check=True)
+    transfer = ["raftstorage", "transfer-leader", sys.argv[1], "--to", node, "--tls", "certs/operator"]
+    # On a busy machine, an election can depose the leader to which the command has sent its request.
+    assert any(subprocess.run(transfer).returncode == 0 for _ in range(3))
     with db.transaction() as connection:
         connection.root()["commits"] = connection.root().get("commits", 0) + 1
 db.close()

@@ -36,13 +36,17 @@ class Release:
 
     # ---- commands --------------------------------------------------------------------------------------
 
-    def sh(self, script: str, *, stdin: str = "", fails: bool = False) -> str:
-        """Run a shell script, and return its output. It must succeed or, with `fails`, fail."""
+    def sh(self, script: str, *, stdin: str | int = "", fails: bool = False) -> str:
+        """Run a shell script, and return its output. It must succeed or, with `fails`, fail.
+
+        `stdin` is the input, or a file descriptor.
+        """
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             cwd=self.directory,
             env={"PATH": os.environ["PATH"], "HOME": str(self.directory), "KUBECONFIG": self.machine.kubeconfig},
-            input=stdin,
+            input=stdin if isinstance(stdin, str) else None,
+            stdin=None if isinstance(stdin, str) else stdin,
             capture_output=True,
             text=True,
             timeout=2 * SECONDS,
@@ -87,8 +91,13 @@ class Release:
     def toolbox(self, command: str) -> str:
         """Type a command into the manual's shell, and return the output. The command must succeed."""
         shell = manual.block("kubectl run toolbox").replace("run toolbox", f"run toolbox-{self.name}")
-        typed = f"{command}; exit\n".replace("objects", self.name)
-        return self.sh(shell.replace("objects", self.name), stdin=typed)
+        keyboard, terminal = os.openpty()
+        try:
+            os.write(keyboard, f"{command}; exit\n".replace("objects", self.name).encode())
+            return self.sh(shell.replace("objects", self.name), stdin=terminal)
+        finally:
+            os.close(keyboard)
+            os.close(terminal)
 
     def run_pod(self, manifest: Object) -> str:
         """Create a pod, and return its log. See `pod_log`."""

@@ -65,7 +65,11 @@ def print_diagnostics(objects: Release) -> None:
     for line in objects.machine.ended():
         print(f"exited unexpectedly: {line}")
     print(objects.sh("kubectl get pods -o wide; kubectl get events --field-selector type=Warning | tail -n 15"))
-    print(objects.sh("kubectl logs -l app.kubernetes.io/instance --prefix --tail=5 --ignore-errors || true"))
+    print(
+        objects.sh(
+            "kubectl logs -l app.kubernetes.io/instance --prefix --tail=5 --ignore-errors | cut -c-250 || true"
+        )
+    )
 
 
 def exit_when_stdin_closes() -> None:
