@@ -10,7 +10,7 @@ import pytest
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
-from raftstorage.client.backup.stores import DirectoryStore, Refused
+from raftstorage.client.backup.stores import DirectoryStore, Missing, Refused
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.ops.backups import cleanup, compaction, job
@@ -144,6 +144,34 @@ def test_a_reader_outlasts_its_segments(db, address, store, back_up, tmp_path, m
     else:
         assert verify(archive) == []
     assert store.stat(parts[1].name) is None
+
+
+def test_a_restore_that_loses_its_shortcut_keeps_the_gap_open(db, store, back_up, tmp_path):
+    """The restore continues in the full history, but lacks the revisions that the shortcut has omitted so far."""
+    for _ in range(4):
+        commit_blob(db)
+    db.run(lambda connection: connection.root().update(padding=os.urandom(5000)))
+    db.run(lambda connection: connection.root().update(padding=b""))
+    point = back_up().last
+    archive = Archive(store)
+    full = list(map(compaction.Slice.of, archive.manifest.parts))
+    shortcut = compaction.write_segment(archive, full, compaction.thin_items(archive, full, point, []), point)
+    archive.publish(lambda old: replace(old, parts=[*old.parts, shortcut]))
+    assert archive.manifest.restore_chain(point) == [shortcut]
+
+    def drop_shortcut(name):
+        if name.startswith("blobs/") and sum(each.startswith("blobs/") for each in store.reads) == 3:
+            store.before_read = lambda name: None
+            Archive(store).publish(lambda old: old.without_segments([shortcut.name]))
+            raise Missing(f"{shortcut.name} is missing", file=shortcut.name)
+
+    store.before_read = drop_shortcut
+    restore_into(archive, point, tmp_path / "restored")
+    with closing(ClientStorage(f"embedded:{tmp_path}/restored", blob_dir=tmp_path / "read")) as restored:
+        assert digest(restored, point) == digest(db.storage, point)
+        second = Archive(DirectoryStore(tmp_path / "second"))
+        start_backup_job(second, restored.cluster, require_existing=False).run()
+        assert second.spans() == [(point, point, False)]
 
 
 def test_only_a_new_pack_makes_a_run_read_the_old_indexes(db, store, back_up, monkeypatch):
