@@ -77,9 +77,9 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
         echo(f"{problem}. Points in time that depend on it are not listed", err=True)
     files = f"segments: {len(manifest.parts)}, blobs: {len(blobs)}"
     checked = datetime.fromtimestamp(manifest.complete_until, UTC)
-    state = "up to date at" if manifest.checked else "may be incomplete after"
+    state = "up to date at" if manifest.checked and not manifest.is_filling else "may be incomplete after"
     freshness = "" if problems else f"; {state} {checked:%Y-%m-%d %H:%M:%S} UTC"
-    if freshness and not manifest.checked and manifest.last == Z64:
+    if freshness and (manifest.is_filling or not manifest.checked) and manifest.last == Z64:
         freshness = "; no transactions saved yet"
     return Outcome(fields, "\n".join([*lines, f"{format_size(bytes_)} ({files}){freshness}"]), int(bool(problems)))
 

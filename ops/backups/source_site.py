@@ -36,6 +36,7 @@ class SourceState(NamedTuple):
     position: Position = NO_POSITION
     #: The database is being filled, and the states after `last_tid` are incomplete.
     is_withheld: bool = False
+    is_filling: bool = False
 
     @property
     def complete_at(self) -> float:
@@ -79,7 +80,7 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
     position, point = state.position, state.complete_tid
     if cluster.site.role.stopped:  # the site may have been fenced since the first request
         role = cluster.site.role
-    source = SourceState(point, clock, role, is_withheld=not state.is_complete)
+    source = SourceState(point, clock, role, is_withheld=not state.is_complete, is_filling=state.is_filling)
     if role.stopped:
         if archive.manifest.history != cluster.history:  # another site has written the backup since
             source.require_unfenced()

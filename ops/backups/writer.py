@@ -131,13 +131,14 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Ru
         recorded=_next_position(old, source.position, old.last),
         keeps_garbage=old.keeps_garbage or run.keeps_garbage,
         wrong_periods=update_periods(old.wrong_periods, run.wrong_periods),
+        is_filling=source.is_filling,
     )
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
     )
     is_same = (old.history, old.promoted, old.recorded) == (new.history, new.promoted, new.recorded)
     has_same_marks = (old.keeps_garbage, old.wrong_periods) == (new.keeps_garbage, new.wrong_periods)
-    return None if is_recent and is_same and has_same_marks else new
+    return None if is_recent and is_same and has_same_marks and old.is_filling == new.is_filling else new
 
 
 def _next_position(old: Manifest, source: Position, last: bytes, pack_steps: int = 0) -> Position:
@@ -335,6 +336,7 @@ class _Run:
             return replace(
                 _record_source(old, self._cluster, complete_at),
                 parts=[*old.parts, part],
+                is_filling=source.is_filling or (old.is_filling and not is_final),
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,

@@ -202,7 +202,7 @@ class Replicator:
         if should_report and self._source.keeps_garbage():
             gc_marker.store_mark(self._target)
         is_filling, point = self.is_source_filling, self._source.filled_to or position.last_tid
-        if is_filling:
+        if is_filling and (point > self._last or not self._source.outlives_site):  # do not undo an `end-copy`
             begin_filling(self._target, self._role.following)
         found = takewhile(  # a later transaction would be beyond the position that the target has
             lambda each: not isinstance(each, TransactionRecord) or each.tid <= point,

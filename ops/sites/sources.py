@@ -88,8 +88,10 @@ class Source(ABC):
     poll_seconds: float | None = None
     #: The feature level that the secondary site needs to replicate from this source.
     level = SITES_LEVEL
-    #: `ReadPoint.filled_to` at the latest `read_point`. A backup has only complete states.
+    #: `ReadPoint.filled_to` at the latest `read_point`.
     filled_to = b""
+    #: Whether the source is a backup, which still reports an unfinished copy after its site is lost.
+    outlives_site = False
 
     @abstractmethod
     def describe(self, role: pb.Standing) -> pb.Follow:
@@ -340,6 +342,7 @@ class BackupSource(Source):
 
     poll_seconds = 1.0
     level = LINEAGE_LEVEL
+    outlives_site = True
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -389,6 +392,7 @@ class BackupSource(Source):
         archive = self._open_archive()
         archive.reload()
         manifest = archive.manifest
+        self.filled_to = manifest.last if manifest.is_filling else b""
         # The backup of an empty database has no segments, but is complete once a run has checked it.
         return manifest.position, manifest.complete_until if archive.exists or manifest.checked else 0.0
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from contextlib import ExitStack, closing, nullcontext
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import islice
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ClusterError
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.transaction_reader import TransactionReader
@@ -26,6 +27,7 @@ from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id
 from raftstorage.ops.sites.replicator import Replicator
+from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
@@ -157,6 +159,31 @@ def test_a_cut_from_before_the_end_of_a_copy_does_not_hide_copied_history(source
     run("backup", backup, "--from", site.addresses, "--all")
     for tid in source.tids[1:]:
         assert BackupSet(open_store(str(backup))).resolve(tid)[0].point == tid
+
+
+@pytest.mark.parametrize("outcome", ["finished", "lost"])
+def test_a_backup_and_its_secondary_site_inherit_the_state(source, sites, tmp_path, caplog, outcome):
+    north, south = sites
+    interrupt(source, north.storage(), AFTER_GAP)
+    backup, secondary = str(tmp_path / "backup"), south.storage().cluster
+    run("backup", backup, "--from", north.addresses)
+    assert "may be incomplete" in run("backup", "list", backup).output
+    with pytest.raises(NoSuchMoment, match="complete only up to"):  # the rest of the copy may precede that time
+        Archive(open_store(backup)).resolve_point(datetime.now(UTC) + timedelta(seconds=FUTURE_TOLERANCE_SECONDS))
+    assert Archive(open_store(backup)).resolve_point(None) == source.tids[AFTER_GAP - 1]
+    assert "had not finished" in caplog.text
+    replicator = Replicator(open_backup_source(f"backup:{backup}"), secondary, f"backup:{backup}")
+    replicator.begin()
+    replicator.catch_up(refresh=True)
+    force = ("promote", south.addresses, "--force", "--gone")
+    assert "has not finished" in run(*force, status=1).output
+    if outcome == "finished":
+        run("end-copy", north.addresses)
+        run("backup", backup, "--from", north.addresses)
+    else:
+        run("end-copy", south.addresses)
+    replicator.catch_up(refresh=True)
+    run(*force)
 
 
 def test_older_jobs_learn_that_an_open_gap_has_not_ended(source, tmp_path):
