@@ -6,20 +6,23 @@ import shutil
 import subprocess
 import sys
 from contextlib import closing
+from pathlib import Path
 
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.storage.in_place import RESTORE_MARK
 from raftstorage.client.storage.snapshot_reader import SnapshotReader
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.proto.stores.locations import open_blob_store
 from typer.testing import CliRunner
+from ZODB.blob import is_blob_record
 from ZODB.FileStorage import FileStorage
 
 from tests.support.ledger import run
-from tests.unit.ops.safety.world import NAMES, SHOP, read_version
+from tests.unit.ops.safety.world import NAMES, SHOP, blob_data, read_version
 
 OPERATIONS = {}
 
@@ -398,7 +401,22 @@ class Offload(Operation, row="blobs offload"):
         self.offload()
 
     def check_done(self, name):
-        assert self.unused not in self.world.offloaded()
+        # An in-place restore shares the blob of the revision that it restores. The offloader uploads the blob once
+        # for each revision, the nodes use only the first object, and a sweep deletes the second.
+        world, needed = self.world, set()
+        for each in NAMES:
+            with closing(world.open_storage(world.address(each), read_only=True)) as storage:
+                for transaction in storage.iterator():
+                    for record in (record for record in transaction if is_blob_record(record.data)):
+                        data = Path(storage.loadBlob(record.oid, record.tid)).read_bytes()
+                        assert data == blob_data(each, world.versions[each][record.tid])
+                        if RESTORE_MARK not in transaction.extension:
+                            needed.add(f"{record.oid.hex()}-{record.tid.hex()}")
+        kept = {key.rpartition("/")[2] for key in world.offloaded()}
+        assert kept >= needed
+        if self.unused and not any(world.status(each).packed.strip(b"\0") for each in NAMES):
+            assert kept == needed
+        assert self.unused not in world.offloaded()
         run("blobs", "verify", self.world.blob_store, "--from", self.world.nodes.addresses, "--read")
 
 
