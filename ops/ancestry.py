@@ -11,7 +11,14 @@ from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import UNRECORDED, Ancestry, Position, Presence, compare, compare_epochs
+from raftstorage.proto.epochs import (
+    Ancestry,
+    Position,
+    Presence,
+    compare,
+    compare_epochs,
+    was_committed_separately,
+)
 
 
 def read_position(cluster: Cluster) -> Position:
@@ -56,19 +63,6 @@ def find_in_both(archive: Archive, cluster: Cluster, tid: bytes) -> Presence:
     if (is_stored_complete and equal < saved) or (is_saved_complete and equal < len(stored)):
         return Presence.MISSING
     return Presence.FOUND if equal or not (saved or stored) else Presence.PACKED
-
-
-def was_committed_separately(one: Position, other: Position, tid: bytes) -> bool:
-    """Return whether two databases were in different epochs of their own at `tid`.
-
-    Neither then has its transaction from the other. The parts of a joint commit can even have equal records.
-    """
-    epoch_ids = set()
-    for position in (one, other):
-        epoch = next((each for each in reversed(position.epochs) if each.tid < tid <= position.last_tid), None)
-        if epoch is not None and epoch.id != UNRECORDED and not epoch.is_restored:
-            epoch_ids.add(epoch.id)
-    return len(epoch_ids) == 2
 
 
 def compare_restore_point(archive: Archive, point: bytes, cluster: Cluster) -> Ancestry:

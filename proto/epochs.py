@@ -177,6 +177,19 @@ def compare_epochs(copy: Position, source: Position) -> Ancestry:
     return Ancestry.AHEAD if not only_in_source and _precedes(source, only_in_copy) else Ancestry.DIVERGED
 
 
+def was_committed_separately(one: Position, other: Position, tid: bytes) -> bool:
+    """Return whether two databases were in different epochs of their own at `tid`.
+
+    Neither then has its transaction from the other. The parts of a joint commit can even have equal records.
+    """
+    epoch_ids = set()
+    for position in (one, other):
+        epoch = next((each for each in reversed(position.epochs) if each.tid < tid <= position.last_tid), None)
+        if epoch is not None and epoch.id != UNRECORDED and not epoch.is_restored:
+            epoch_ids.add(epoch.id)
+    return len(epoch_ids) == 2
+
+
 def _precedes(position: Position, epochs: tuple[Epoch, ...]) -> bool:
     """Return whether all `epochs` began at or after `position`."""
     return all(position.last_tid <= each.tid and position.pack_steps <= each.pack_steps for each in epochs)

@@ -231,8 +231,7 @@ class Connection:
         deleted object is not reinserted into its container: assign the result to the container yourself.
 
         Args:
-            then: The earlier version of the object, from `db.at(...)` or from an open backup. The backup's origin
-                is not checked: a backup of another database would overwrite unrelated objects.
+            then: The earlier version of the object, from `db.at(...)` or from an open backup.
             shared: What to do with changed objects that are also referenced from outside: "include", "skip" or
                 "refuse". The last two read the whole database.
 
@@ -240,8 +239,8 @@ class Connection:
             The object in this connection.
 
         Raises:
-            RevertRefused: Shared objects were refused, or the object is part of a Zope site or of another of the
-                `databases`.
+            RevertRefused: Shared objects were refused, a changed object may be an ancestor, the backup may be
+                of another database, or the object is part of a Zope site or of another of the `databases`.
         """
         self._require_open()
         return revert_module.revert(self, then, shared)

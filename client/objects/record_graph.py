@@ -99,6 +99,28 @@ def find_ancestors(connection: ObjectReader, target: bytes) -> set[bytes]:
     return set(traverse(referrers.get(target, ()), referrers.__getitem__))
 
 
+def find_possible_ancestors(connection: ObjectReader, target: bytes) -> tuple[set[bytes], set[bytes]]:
+    """Return the objects that are on every path from the root to `target`, and those that are on any path.
+
+    Parent pointers are not followed. Reads every object that is reachable without passing through `target`.
+    """
+    referrers: dict[bytes, list[bytes]] = {Z64: [], target: []}
+
+    def visit(oid: bytes) -> list[bytes]:
+        record = None if oid == target else load_record(connection, oid)
+        children = read_edges(record).children if record else []
+        for child in children:
+            referrers.setdefault(child, []).append(oid)
+        return children
+
+    def find_above(avoided: bytes = b"") -> list[bytes]:
+        return traverse(referrers[target], lambda oid: () if oid == avoided else referrers[oid])
+
+    traverse([Z64], visit, connection)
+    shortest_path = traverse(referrers[target][:1], lambda oid: () if oid == Z64 else referrers[oid][:1])
+    return {oid for oid in shortest_path if oid == Z64 or Z64 not in find_above(oid)}, set(find_above())
+
+
 class _Placeholder:
     """Stands in for every class, function and instance in a pickle, and discards their contents."""
 

@@ -23,6 +23,7 @@ from .record_graph import (
     PARENT_ATTRIBUTES,
     Edges,
     find_ancestors,
+    find_possible_ancestors,
     load_record,
     read_attribute_references,
     read_edges,
@@ -74,8 +75,9 @@ def plan_revert(
     source: ObjectReader,
     target: bytes,
     shared: SharedPolicy,
-    ancestors: Iterable[bytes] | None = None,
+    ancestors: Iterable[bytes] = (),
     *,
+    has_path: bool = False,
     list_shared: bool = False,
     uncommitted_blobs: Iterable[bytes] = (),
     on_object: Callable[[], object] = lambda: None,
@@ -84,22 +86,35 @@ def plan_revert(
 
     Args:
         shared: Shared objects are left out for "skip". The caller enforces "refuse".
-        ancestors: The objects on the target's path. By default they are derived from the past graph.
+        ancestors: Objects that are known to be above the target.
+        has_path: `ancestors` includes the path that the user has named. Otherwise, an object counts as an ancestor
+            only if a parent pointer leads to it, or if every path from the root to the target passes through it.
         list_shared: Find shared objects even for "include". Finding them reads the whole database.
         uncommitted_blobs: The blobs that the transaction has changed. Their records and serials do not show it.
         on_object: Called for each object that is read, in the subtree or outside it.
 
     Raises:
-        RevertRefused: The target is part of a Zope site.
+        RevertRefused: The target is part of a Zope site, or the revert would change what may be an ancestor.
     """
     if shared not in get_args(SharedPolicy):
         raise ValueError(f'invalid shared={shared!r}: use "include", "skip" or "refuse"')
     graph = _PastGraph(connection, source, on_object)
     graph.changed.update(uncommitted_blobs)
-    barrier = graph.find_barrier(target, ancestors)
-    if any(is_zope_object(source, oid) for oid in barrier):
+    barrier, doubtful = graph.find_barrier(target, ancestors, has_path=has_path)
+    above = barrier | find_ancestors(source, target) if not has_path and is_zope_database(source) else barrier
+    if any(is_zope_object(source, oid) for oid in above):
         raise RevertRefused(ZOPE_REFUSAL)
-    subtree = graph.find_subtree(target, barrier)
+    subtree = graph.find_subtree(target, barrier | doubtful)
+    if doubtful and shared != "skip":
+        beyond = set(graph.find_subtree(target, barrier)).difference(subtree)
+        if changed := (beyond & graph.changed) - graph.missing:
+            raise RevertRefused(
+                f"cannot revert {describe_object(source, target)}: {describe_object(source, min(changed))} has "
+                "changed too, and references in both directions leave open whether it is inside or outside. "
+                'Nothing was changed. Pass shared="skip" to leave such objects as they are, or give the path to '
+                "`raftstorage revert`"
+            )
+    barrier |= doubtful
     plan = RevertPlan(target)
     indexed: dict[bytes, bytes] = {}
     overwritten = [oid for oid in subtree if oid != target and oid in graph.changed and oid not in graph.missing]
@@ -168,19 +183,21 @@ class _PastGraph:
         children, parents = self._read(oid)
         return children + parents
 
-    def find_barrier(self, target: bytes, ancestors: Iterable[bytes] | None) -> set[bytes]:
-        """Return the objects at which the subtree ends: the root and the target's ancestors."""
+    def find_barrier(
+        self, target: bytes, ancestors: Iterable[bytes], *, has_path: bool
+    ) -> tuple[set[bytes], set[bytes]]:
+        """Return the root with the target's proven ancestors, and the other objects that may be its ancestors."""
         if target == Z64:
-            return set()
+            return set(), set()
         lineage = set(traverse([target], lambda oid: filter(self._existed, self._read(oid).parents)))
-        if ancestors is None:
-            # The search from the root is expensive. An ancestor that matters is in the subtree and leads back to
-            # the target, so the search is only needed if there is such a cycle.
-            subtree = self.find_subtree(target, lineage | {Z64})
-            has_cycle = any(each in lineage for oid in subtree for each in self._read(oid).children)
-            is_needed = has_cycle or is_zope_database(self._source)
-            ancestors = find_ancestors(self._source, target) if is_needed else ()
-        return {Z64, *lineage, *ancestors} - {target}
+        barrier = {Z64, *lineage, *ancestors} - {target}
+        # The search from the root is expensive. An ancestor that matters is in the subtree and leads back to the
+        # target, so the search is only needed if there is such a cycle.
+        subtree = () if has_path else self.find_subtree(target, barrier)
+        if not any(each in lineage for oid in subtree for each in self._read(oid).children):
+            return barrier, set()
+        proven, possible = find_possible_ancestors(self._source, target)
+        return barrier | proven, possible - proven - barrier
 
     def find_subtree(self, target: bytes, barrier: set[bytes]) -> list[bytes]:
         def visit(oid: bytes) -> Iterable[bytes]:

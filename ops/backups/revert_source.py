@@ -7,11 +7,11 @@ from itertools import chain, islice
 
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.ancestry import compare_restore_point, read_position, was_committed_separately
+from raftstorage.ops.ancestry import compare_restore_point, read_position
 from raftstorage.ops.backups.restore_targets import find_backup
 from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.log import revisions_of
-from raftstorage.proto.epochs import Ancestry
+from raftstorage.proto.epochs import Ancestry, was_committed_separately
 from raftstorage.proto.tids import Z64, next_tid
 
 #: The number of records, from each end of a backup, that are looked up in the database to find common history.

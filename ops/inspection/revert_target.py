@@ -22,7 +22,8 @@ class RevertTarget:
 
     Attributes:
         oid: The object that the name led to in the past.
-        ancestors: The objects between the root and the target, in the past and now.
+        has_path: The target was named by its path, and not by its id.
+        ancestors: The objects between the root and the target: now, and with a path also in the past.
         is_detached: The path no longer leads to the object.
         replaces: The path now leads to something else, which `attach` replaces.
     """
@@ -35,10 +36,11 @@ class RevertTarget:
         self._former_ancestors: set[bytes] = set()
         if not name:  # An unset shell variable must not revert the whole database.
             raise ValueError("the path is empty: name the object to revert, or give 0x0 for the whole database")
-        if name.startswith("0x"):
-            self._find_by_oid()
-        else:
+        self.has_path = not name.startswith("0x")
+        if self.has_path:
             self._find_by_path()
+        else:
+            self._find_by_oid()
 
     def _find_by_oid(self) -> None:
         try:
@@ -51,7 +53,7 @@ class RevertTarget:
                 f"cannot revert {self._name}: it has been deleted, and an object id does not say where to put it "
                 f"back. Name it by its path, revert its container, {_USE_UNDO}"
             )
-        self.ancestors = then | now
+        self.ancestors = now - then  # `plan_revert` looks for proof of the past ancestors
 
     def _find_by_path(self) -> None:
         name, root = self._name, self._past.root()

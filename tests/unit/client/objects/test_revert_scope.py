@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from datetime import UTC, datetime
 
 import pytest
@@ -70,6 +70,57 @@ def test_connection_revert_stops_at_parents_and_the_root(db, attribute, has_shor
     with db.transaction() as connection:
         site = connection.root["site"]
         assert (site.reports.text, site.title, site.orders, connection.root["new"]) == ("good", "new", ["paid"], 1)
+
+
+@pytest.mark.parametrize("shortcut", ["folder", "child"])
+@pytest.mark.parametrize("shared", ["include", "refuse", "skip", "by id"])
+def test_an_object_that_may_be_an_ancestor_is_not_guessed(db_address, shortcut, shared):
+    with root_of(db_address) as root:
+        site = root["site"] = Item(year=Item(), orders=PersistentList())
+        reports = site.year.reports = Item(text="good", up=site)
+        reports.child = Item(text="good", up=reports)
+        root["latest"] = reports if shortcut == "folder" else reports.child
+    tid = last_tid(db_address)
+    with root_of(db_address) as root:
+        reports = root["site"].year.reports
+        reports.text = reports.child.text = "bad"
+        root["site"].orders.extend(["paid"] * (shortcut == "folder"))
+    if shared == "by id":
+        done = revert(db_address, f"0x{reports._p_oid.hex()}", tid, "--shared", "include")
+        assert (done.exit_code, "inside or outside" in done.stderr) == (1, True)
+    else:
+        with (
+            open_database(db_address) as db,
+            db.at(bytes.fromhex(tid)) as past,
+            db.transaction() as connection,
+            nullcontext() if shared == "skip" else pytest.raises(RevertRefused, match="inside or outside"),
+        ):
+            connection.revert(past.get(reports._p_oid), shared=shared)
+    with root_of(db_address) as root:
+        assert root["site"].year.reports.text == ("good" if shared == "skip" else "bad")
+    assert revert(db_address, "site.year.reports", tid, "--shared", "include").exit_code == 0
+    with root_of(db_address) as root:
+        assert root["site"].year.reports.child.text == "good"
+        assert root["site"].orders == ["paid"] * (shortcut == "folder")
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_connection_revert_accepts_only_a_backup_of_its_own_database(db_address, tmp_path, is_packed):
+    backup, other = f"{tmp_path}/backup", f"embedded:{tmp_path}/other"
+    for location in (db_address, other):
+        with root_of(location) as root:
+            root["reports"] = Item(text="good")
+    assert CliRunner().invoke(app, ["backup", backup, "--from", db_address]).exit_code == 0
+    for location, expected in ((db_address, "good"), (other, "later")):
+        with open_database(location) as db, open_database(f"backup:{backup}") as old, old.connect() as past:
+            with db.transaction() as connection:
+                connection.root["reports"].text = "later"
+            if is_packed:
+                db.pack()
+            with db.transaction() as connection:
+                with pytest.raises(RevertRefused, match="nothing proves") if location == other else nullcontext():
+                    connection.revert(past.root["reports"])
+                assert connection.root["reports"].text == expected
 
 
 @pytest.mark.parametrize(
@@ -249,6 +300,17 @@ def test_part_of_a_zope_site_is_refused(db_address):
     ):
         connection.revert(past.get(oids[1]))
     assert last_tid(db_address) == before
+
+
+def test_references_from_other_databases_cause_a_warning(db_address):
+    with root_of(db_address) as root:
+        root["reports"] = Item(text="good")
+    tid = last_tid(db_address)
+    with root_of(db_address) as root:
+        root["reports"].text = "bad"
+    assert "other databases" not in revert(db_address, "reports", tid, "--dry-run").stderr
+    assert CliRunner().invoke(app, ["keep-garbage", db_address]).exit_code == 0
+    assert "other databases may refer" in revert(db_address, "reports", tid, "--dry-run").stderr
 
 
 @pytest.mark.parametrize("change", ["member", "contents"])
