@@ -52,6 +52,15 @@ def require_complete(cluster: Cluster, *, local: bool = False) -> bytes:
     return state.position.last_tid
 
 
+def require_not_filling(cluster: Cluster, action: str) -> None:
+    """Raise ClusterError if the commit of an operator's command would end an unfinished copy."""
+    if read_fill_state(cluster).is_filling:
+        raise ClusterError(
+            f"cannot {action} {cluster.location}: an import or restore has not finished, and could not continue "
+            "after this commit. Nothing was changed. Finish it first, or abandon it with `raftstorage end-copy`"
+        )
+
+
 def begin_filling(cluster: Cluster, following: bytes = b"") -> None:
     """Record that the database is being filled, ahead of the first transaction. Does nothing on older nodes."""
     _send(cluster, pb.SetFilling(is_filling=True, following=following))

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker
+from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.ops.ancestry import compare_restore_point
@@ -105,6 +106,7 @@ def _check_targets(targets: Sequence[Cluster]) -> None:
             raise BackupError(f"{refusal}: a node of the cluster is too old. Upgrade all nodes")
         if not target.site.accepts_writes:
             raise BackupError(f"{refusal}: it is a secondary or fenced site. Restore the primary site")
+        require_not_filling(target, "restore in place")
 
 
 def _plan(source: RestorePoint, target: Cluster) -> RestorePlan:
@@ -169,6 +171,7 @@ def _execute(plans: Sequence[RestorePlan]) -> InPlaceResult:
         with _hold_writers([plan.target for plan in plans]):
             for plan in plans:
                 plan.catch_up()
+                require_not_filling(plan.target, "restore in place")  # a copy may have begun meanwhile
             tid = _commit([plan.build_commit(description) for plan in plans])
         held_seconds += time.monotonic() - begun
         if tid is not None:

@@ -156,10 +156,13 @@ def undo(
     with ExitStack() as stack:
         locations = [addresses, *locate_siblings(addresses, with_)]
         storage, *others = (stack.enter_context(open_client(each, wait_timeout, "undo")) for each in locations)
+        from raftstorage.client.cluster.filling import require_not_filling
         from raftstorage.ops.inspection import undo as module
         from raftstorage.ops.inspection.joint import describe_split_commits
         from raftstorage.ops.inspection.memory_limit import limit_memory
 
+        for each in (storage, *others):
+            require_not_filling(each.cluster, "undo in")
         stack.enter_context(limit_memory())
         advice = "undo that part too: " + ("add --with {name}" if dry_run else "run this command on {name}")
         warnings = describe_split_commits([each.cluster for each in (storage, *others)], parsed_tids, advice)

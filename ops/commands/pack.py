@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.admin import pack as pack_module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
@@ -132,11 +132,7 @@ def keep_garbage(
     """
     try:
         with open_cluster(addresses, "keep-garbage", timeout, read_only=False) as cluster:
-            if read_fill_state(cluster).is_filling:
-                raise CommandError(
-                    f"cannot mark {addresses}: an import or restore has not finished, and could not continue "
-                    "after the mark's transaction. Finish it first, or see `raftstorage status`"
-                )
+            require_not_filling(cluster, "mark")
             is_marked, is_in_root = gc_marker.mark(cluster), gc_marker.is_marked(cluster)
     except RequestRefused as refused:
         if refused.reason == pb.NO_SUCH_OBJECT:

@@ -103,7 +103,14 @@ def revert(
             # The search for shared objects reads the whole database.
             with ProgressBars().track_items("reading", "objects", len(db.storage)) as advance:
                 plan = plan_revert(
-                    connection, past, target.oid, policy, target.ancestors, list_shared=True, on_object=advance
+                    connection,
+                    past,
+                    target.oid,
+                    policy,
+                    target.ancestors,
+                    has_path=target.has_path,
+                    list_shared=True,
+                    on_object=advance,
                 )
             check_identity(plan.subtree | plan.boundary)
             target.check_attachable(plan)
@@ -188,10 +195,13 @@ def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> I
     import tempfile
 
     from raftstorage.client import open as open_database
-    from raftstorage.client.cluster.connect import open_or_connect
+    from raftstorage.client.cluster.connect import open_cluster, open_or_connect
+    from raftstorage.client.cluster.filling import require_not_filling
     from raftstorage.ops.connect import check_addresses
 
     check_addresses(addresses)
+    with open_cluster(addresses, "revert", wait_timeout) as cluster:  # opening the database can commit a root
+        require_not_filling(cluster, "revert in")
     opener = partial(open_database, wait_timeout=wait_timeout, read_only=read_only, warm_start=False)
     with (
         tempfile.TemporaryDirectory(prefix="raftstorage-revert-") as blobs,
@@ -222,13 +232,18 @@ def _open_snapshot(
 
 
 def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
-    """Warn if the latest change of a reverted object was part of a joint commit."""
+    """Warn if a reverted object was last changed by a joint commit, or if another database may share it."""
+    from raftstorage.client.cluster import gc_marker
     from raftstorage.client.objects.mvcc import current_serial
     from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
 
     tids = {current_serial(connection, oid) for oid in plan.changed[:MAX_LATEST_TIDS]} - {Z64}
     advice = "the two may no longer match. `raftstorage undo --with {name}` reverses a transaction in both"
-    return describe_split_commits([connection.db().storage.cluster], tids, advice)
+    cluster = connection.db().storage.cluster
+    warnings = describe_split_commits([cluster], tids, advice)
+    if plan.changed and gc_marker.is_or_was_marked(cluster):
+        warnings.append("other databases may refer to these objects, which does not list them as shared")
+    return warnings
 
 
 def _resolve_time(db: Database, at: str) -> bytes:

@@ -45,9 +45,9 @@ import                 | +        +       +       +         +        +        + 
 import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -
 export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +
 recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
-restore --in-place     | +        +       +       -         +        +        -         -       -      +       -       +    +      +      +     +
-revert                 | +        +       +       -         +        +        -         -       -      -       -       +    +      +      +     +
-undo                   | +        -       +       -         +        +        -         +       +      +       +       +    +      +      +     +
+restore --in-place     | +        -       -       -         +        +        -         -       -      +       -       +    +      +      +     +
+revert                 | +        -       -       -         +        +        -         -       -      -       -       +    +      +      +     +
+undo                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      +     +
 pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
 pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
 pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +
@@ -71,6 +71,8 @@ QUICK = {
     ("unsubscribe", "ordinary"),
     ("restore --all", "missing"),
     ("restore --in-place", "secondary"),
+    ("restore --in-place", "filling"),
+    ("revert", "filling"),
     ("export", "filling"),
     ("pack", "filling"),
     ("promote --force", "inherited"),
