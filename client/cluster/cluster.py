@@ -337,6 +337,7 @@ class Cluster:
                 if newest < since:
                     raise CacheResumeFailed(f"no reachable replica has applied transaction {since.hex()}")
                 self.invalidations.wait_for(newest, DELIVERY_TIMEOUT_SECONDS)
+            self.invalidations.opened_at = max(tid, self.invalidations.latest)
         except BaseException:
             self.close()
             raise

@@ -16,7 +16,7 @@ from raftstorage.client.routing.retry import Call
 from raftstorage.proto import HISTORY_LEVEL, KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import unwrap
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
 from .cluster import Cluster
 
@@ -106,7 +106,7 @@ def _mark_root(cluster: Cluster) -> bool:
         record = add_mark(root.data)
         if record is None:
             return False
-        head = pb.Transaction(description=DESCRIPTION)
+        head = pb.Transaction(description=DESCRIPTION, snapshot=MAX_TID)  # it reads only what it writes
         in_parts = cluster.limits.level >= PARTS_LEVEL
         body = make_body(head, {Z64: Record(Z64, root.serial, record)}, {}, in_parts)
         try:

@@ -81,6 +81,8 @@ class InvalidationQueue:
         self.lock = threading.RLock()
         self.accepted = Z64
         self.last = Z64
+        #: The latest tid when the client had opened. No snapshot of this client is older.
+        self.opened_at = Z64
         #: The rollback epoch counts the rollbacks of the cluster. `accepted_epoch` advances when a rollback is
         #: queued, and `epoch` when it is delivered.
         self.accepted_epoch = self.epoch = 0

@@ -22,6 +22,7 @@ from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .gaps import PACKED_STATUSES, end_copy, record_open_gap
 from .guards import check_commit_snapshot, check_not_interrupting_cache
+from .hidden_references import count_zeo_storages
 from .multidb import check_distinct_clusters
 from .reservations import begin_commit, find_observer, record_lost_attempt
 from .restore import restore_all
@@ -94,6 +95,8 @@ class Committer:
         self.thread_state = threading.local()
         self._is_checked = False  # whether `check_distinct_clusters` has found the storage's database
         self._aborts_failed_vote = False
+        self._wrapper: object = None
+        self._is_behind_zeo: bool | None = None  # decided at the first commit, when all wrappers are registered
         self._is_in_gap = False  # whether the latest `begin` restored a transaction with the packed status
         _committers[id(self)] = self
 
@@ -102,6 +105,7 @@ class Committer:
         self._is_checked = check_distinct_clusters(self._storage)
         self._aborts_failed_vote = type(wrapper).__name__ == "MVCCAdapter"
         self.has_database = True
+        self._wrapper, self._is_behind_zeo = wrapper, None
 
     def detach_after_fork(self) -> None:
         """Forget the transaction that the parent process is committing."""
@@ -118,6 +122,10 @@ class Committer:
             self.thread_state.epoch = epoch
             raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
         snapshot = b"" if tid else check_commit_snapshot(invalidations, transaction)
+        if self._is_behind_zeo is None:
+            self._is_behind_zeo = count_zeo_storages(self._wrapper) > 0
+        if self._is_behind_zeo:  # ZEO's protocol omits the snapshot, so assume the oldest
+            snapshot = min(snapshot, invalidations.opened_at)
         if not self._is_checked:  # registerDB was called only on a wrapper such as DemoStorage
             check_distinct_clusters(self._storage)
             self._is_checked = True

@@ -73,7 +73,7 @@ class HiddenReferences:
     def _find_reason(self, caller: str) -> str:
         # A wrapper calls `registerDB` before there is a database, so search once in each calling method.
         if caller not in self._searched_in:
-            if _count_zeo_storages(self.wrapper) > 1:
+            if count_zeo_storages(self.wrapper) > 1:
                 return "a ZEO server is in front of several storages. A commit to several is not atomic either"
             if self._database() is None and (found := find_calling_database()) is not None:
                 self._database = weakref.ref(found.db)
@@ -94,7 +94,7 @@ def _class_names(value: object) -> set[tuple[str, str]]:
     return {(each.__module__.partition(".")[0], each.__name__) for each in type(value).__mro__}
 
 
-def _count_zeo_storages(wrapper: Any) -> int:
+def count_zeo_storages(wrapper: Any) -> int:
     """Return the number of storages of the ZEO server that registered `wrapper`, or 0 if there is no server."""
     for _ in range(MAX_WRAPPER_LAYERS):
         if ("ZEO", "StorageServerDB") in _class_names(wrapper):

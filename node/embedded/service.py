@@ -447,7 +447,9 @@ class LocalService(StorageService):
         transaction = parse_transaction(body, self._limits, self._level())
         if isinstance(transaction, pb.Failure) or transaction.tid or engine.sites.write_rejection(transaction):
             return False
-        if transaction.HasField("in_place"):
+        if transaction.HasField("in_place") or (
+            session.first_tid < engine.state.restore_tid and not session.knows_snapshot(transaction)
+        ):
             return False
         written = {}
         for record in transaction.records:

@@ -40,6 +40,8 @@ MAX_QUEUED_BLOB_PIECES = 2
 MAX_ABORTED = 256
 #: A session must retry a rejected restore within this time, or the restore is considered abandoned.
 RESTORE_RETRY_SECONDS = 30.0
+#: In a ZEO server, a client of 0.3.0 reports its latest tid as the snapshot.
+ZEO_PROGRAMS = ("runzeo", "runzeo.py", "zeoserver")
 #: Bytes added to the size of every event, so that empty events count too.
 _OVERHEAD = 16
 #: Fixed size that is charged to a session's queue limit for a large invalidation. The actual size is not used,
@@ -166,6 +168,8 @@ class ClientSession:
         #: The session stream has the invalidations up to `after_tid`. The client has those up to `known_tid` from
         #: the response to a commit on a direct stream.
         self.after_tid = self.known_tid = b""
+        #: The value of `after_tid` at the handshake.
+        self.first_tid = b""
         #: The messages with invalidations that were sent between batches since the client's last request.
         self.idle_messages = 0
         #: True while a commit with `Finish.defers` is in flight.
@@ -267,6 +271,10 @@ class ClientSession:
         """End the session if the client has not completed the handshake."""
         if not self.handshake_done:
             self.end(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the client's Hello")
+
+    def knows_snapshot(self, transaction: pb.Transaction) -> bool:
+        """Return whether the client can say which state the transaction has read."""
+        return bool(transaction.snapshot) and self.client.program not in ZEO_PROGRAMS
 
     def begin_request(self, size: int, write: bool) -> None:
         """Count a request of `size` bytes as in flight."""

@@ -643,6 +643,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         seen = SeenState(hello.after_tid, hello.epoch, hello.epoch_tid)
         rolled_back = await self._rollback_detector.was_rolled_back(session, seen)
         session.after_tid = self._engine.last_tid if rolled_back or not hello.after_tid else hello.after_tid
+        session.first_tid = session.after_tid
         welcome = welcome_message(
             self._driver, self.database_id, self._limits, protocols, self._leader(), self._share
         )

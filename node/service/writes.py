@@ -68,6 +68,13 @@ def coordinator_limits(limits: SessionLimits) -> pending.CoordinatorLimits:
     )
 
 
+RESTART_MESSAGE = (
+    "cannot commit: the database was restored in place, and a ZEO server or a client before 0.3.0 cannot show "
+    "that its transaction began later. Restart this application. With ZEO, stop its clients, and restart the "
+    "server"
+)
+
+
 class WriteHandlers:
     """Validates write requests and passes them to the coordinator. Use it from the event loop.
 
@@ -159,6 +166,13 @@ class WriteHandlers:
                 responder.reject(problem)
                 return
             self._coordinator.write_hold.renew(session, begun)
+        elif not parsed.tid and not session.knows_snapshot(parsed):
+            # The client does not know when its transaction began, so assume the start of the session.
+            parsed.snapshot = min(parsed.snapshot or session.first_tid, session.first_tid)
+            engine = self._driver.engine
+            if engine.commits.predates_restore(parsed) and engine.reader.transaction_tid(transaction_id) is None:
+                responder.reject(failure(pb.READ_ONLY, RESTART_MESSAGE))
+                return
         if self._catalog.rows[self._driver.number].quota and (
             problem := self._quota.admit(session.caller, transaction_id, parsed, parts, begun)
         ):
