@@ -15,7 +15,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ClusterError
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment
+from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, blob_name
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.transaction_reader import TransactionReader
@@ -33,6 +33,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from typer.testing import CliRunner
 from ZODB.BaseStorage import copy
+from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
 from tests.support import in_process
@@ -184,6 +185,21 @@ def test_a_backup_and_its_secondary_site_inherit_the_state(source, sites, tmp_pa
         run("end-copy", south.addresses)
     replicator.catch_up(refresh=True)
     run(*force)
+
+
+def test_a_failed_in_place_restore_frees_its_uploads(sites, tmp_path, wait_for):
+    site, backup = sites[0], tmp_path / "backup"
+    site.catalog.create(["shop"])
+    db, location = site.database("shop", blob_dir=str(tmp_path / "blobs")), f"{site.addresses}/shop"
+    write(db, first=Blob(bytes(300_000)), second=Blob(bytes(300_001)))
+    back_up(archive := Archive(open_store(str(backup))), db.storage.cluster)
+    write(db, first=None, second=None)
+    run("pack", location, "--days", 0)
+    blobs = archive.segment(archive.manifest.parts[0]).read_all()
+    *_, last = (each for each in blobs if getattr(each, "blob", None))
+    (backup / blob_name(last.blob.digest)).unlink()
+    assert "missing" in run("restore", backup, "--to", location, "--in-place", "--yes", status=1).output
+    wait_for(lambda: site.catalog.list().databases[1].bytes < 10_000, "the uploads to be freed")
 
 
 def test_older_jobs_learn_that_an_open_gap_has_not_ended(source, tmp_path):
