@@ -14,12 +14,14 @@ from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     NOW_TOLERANCE_SECONDS,
     format_tid_time,
-    previous_tid,
+    tid_to_seconds,
     timestamp_tid,
 )
 
 #: Beyond this number, the two oldest periods are merged. That refuses more times, and removes nothing.
 MAX_PERIODS = 100
+#: A timestamp that was rounded to milliseconds is closer than this to its tid.
+ROUNDING_SECONDS = 0.002
 
 
 class WrongPeriod(NamedTuple):
@@ -51,7 +53,7 @@ def time_to_tid(
     """Return the tid up to which transactions had been committed by a time. Do not call this for a given tid.
 
     Args:
-        requested: The time, in the format of a tid. The exact timestamp of a transaction that is dated in the
+        requested: The time, in the format of a tid. The timestamp of a transaction that is dated in the
             future is returned unchanged.
         last: The tid of the latest transaction.
         periods: The recorded periods of the database.
@@ -66,11 +68,7 @@ def time_to_tid(
     future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
     period = next((each for each in merge_periods(periods) if each.start < requested <= each.end), None)
     # The local clock may be behind, so a time that seems to be in the future may still be in a period.
-    if requested > future and (
-        period is None
-        or find_next is None
-        or (requested <= last and find_next(previous_tid(requested)) == requested)
-    ):
+    if requested > future and (period is None or find_next is None or _is_timestamp(requested, last, find_next)):
         return requested
     if (
         accepts_now
@@ -89,6 +87,12 @@ def time_to_tid(
             "lists the tids"
         )
     return requested
+
+
+def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], bytes]) -> bool:
+    """Return whether `requested` is the time of a transaction, possibly rounded."""
+    low, high = (timestamp_tid(tid_to_seconds(requested) + each * ROUNDING_SECONDS) for each in (-1, 1))
+    return low < last and find_next(low) <= high
 
 
 def merge_periods(periods: Iterable[WrongPeriod], limit: int = MAX_PERIODS) -> Periods:

@@ -105,7 +105,7 @@ class PeriodRecorder:
             self._record_step(command, previous, check, now, seconds)
         else:
             if stored.step.seconds > 0 and now < stored.step.at - MAX_CLOCK_SKEW_SECONDS:
-                self._cancel_step(command, now)  # the clock was set back during a restart or a change of leader
+                self._cancel_step(command, now)  # the clock returned during a restart or a change of leader
             if not check.report.is_confirmed:
                 check = check._replace(since=previous.since)
         self._previous = check
