@@ -20,7 +20,14 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.proto import PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, format_tid_time, tid_to_seconds, timestamp_tid
+from raftstorage.proto.tids import (
+    MAX_CLOCK_SKEW_SECONDS,
+    Z64,
+    format_tid_time,
+    next_tid,
+    tid_to_seconds,
+    timestamp_tid,
+)
 
 log = logging.getLogger(__name__)
 
@@ -133,7 +140,7 @@ class PeriodRecorder:
         if seconds > 0 and not previous.report.is_confirmed:
             step.period.start, step.period.end = previous.since, max(check.last, timestamp_tid(now))
         elif seconds < 0 and check.last != previous.since:
-            start = self._find_start(check, now, -seconds)
+            start = self._find_start(check, now, -seconds, previous.since)
             step.period.start, step.period.end = start, max(check.last, timestamp_tid(before))
         if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
             command.ended.periods.extend([step.period] if step.HasField("period") else [])
@@ -153,7 +160,7 @@ class PeriodRecorder:
                 log.warning("the last transaction is dated %s, which is ahead of the clock", format_tid_time(last))
                 current.tid, period.start = last, last
                 if command.step.seconds >= 0 or not command.step.HasField("period"):  # else that has the start
-                    period.start = self._find_start(check, now, tid_to_seconds(last) - now)
+                    period.start = self._find_start(check, now, tid_to_seconds(last) - now, last)
             if last > period.end:
                 period.end = max(last, timestamp_tid(tid_to_seconds(last) + MAX_CLOCK_SKEW_SECONDS))
         elif current.tid and last <= timestamp_tid(now):
@@ -162,11 +169,12 @@ class PeriodRecorder:
             command.ended.periods.add(start=period.start, end=end)
             current.CopyFrom(pb.PeriodsCommand.Current())
 
-    def _find_start(self, check: _Check, now: float, error: float) -> bytes:
+    def _find_start(self, check: _Check, now: float, error: float, watched_after: bytes) -> bytes:
         """Return the last tid that can be right if the clock has been ahead by `error` seconds.
 
         A clock that jumps ahead leaves a gap of that size between two tids. Without such a gap, the clock has
-        drifted or has always been wrong.
+        drifted or has always been wrong. The leader has seen no jump after the tid `watched_after`, so a later gap
+        is only a pause.
         """
         if now < MIN_PLAUSIBLE_TIME:
             return check.last
@@ -174,11 +182,11 @@ class PeriodRecorder:
         # In a dispute, another voter's clock may agree with the tids.
         if check.report.is_disputed or _is_overruled_drift(check, error):
             return latest
+        store = self._driver.engine.state.store
+        tid, _ = next(store.scan("transactions", next_tid(watched_after)), (tid, b""))
         for _ in range(MAX_GAP_SEEKS):
             seconds = tid_to_seconds(tid) - error + 1
-            first, _ = next(
-                self._driver.engine.state.store.scan("transactions", timestamp_tid(seconds)), (tid, b"")
-            )
+            first, _ = next(store.scan("transactions", timestamp_tid(seconds)), (tid, b""))
             if first >= tid:
                 return min(latest, self._find_tid_before(seconds))
             tid = first

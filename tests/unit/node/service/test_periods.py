@@ -114,6 +114,18 @@ def test_a_clock_may_change_during_a_restart(error: int, hours: int, at_fault: b
     )
 
 
+def test_a_pause_is_not_taken_for_the_jump_of_a_clock_that_was_wrong_from_the_start() -> None:
+    node = MockNode()
+    node.run(5)
+    node.set_error(2 * HOUR, restarts=True)
+    node.run(6)
+    node.run(3, commits=False)
+    node.run(1)
+    node.set_error(0)
+    node.run(5)
+    assert 5 < node.list_refused()[0] < 6
+
+
 @pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR])
 @pytest.mark.parametrize("idle_hours", [0, 3])
 def test_a_clock_that_has_always_been_wrong_is_corrected(error: int, idle_hours: int) -> None:
