@@ -316,17 +316,23 @@ def _attach_to_adapter(reservation: Reservation, adapter: Any) -> None:
 
     ZODB does not notify a storage when a transaction without changes ends. However, a connection calls
     `afterCompletion` on its own MVCC adapter, if the adapter has that method, at every commit, abort and close.
+
+    A connection that opens while its thread has a transaction, even an empty one, takes the reservation before
+    the application calls `begin`. The reservation outlasts the abort with which `begin` ends that transaction.
     """
+    precedes_begin = not stack.is_in_begin()
 
     def tpc_begin(transaction: object) -> None:
         reservation.bind_to_contender()
         type(adapter).tpc_begin(adapter, transaction)
 
     def release() -> None:
+        if precedes_begin and reservation.objects and not reservation.is_expired and stack.is_in_begin():
+            return
         vars(adapter).pop("tpc_begin", None)
         vars(adapter).pop("afterCompletion", None)
         reservation.release()
 
-    if "afterCompletion" in vars(adapter):  # of an earlier reservation that has expired
+    if "afterCompletion" in vars(adapter):  # of an earlier reservation that has ended
         adapter.afterCompletion()
     adapter.tpc_begin, adapter.afterCompletion = tpc_begin, release

@@ -2,13 +2,16 @@
 
 import contextlib
 import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.reservations import holds_reservation
 from ZODB.POSException import ConflictError
 
 from tests.support.in_process import Nodes
@@ -133,6 +136,26 @@ def test_nothing_is_held_between_attempts(site, wait_for):
     site.request(conflicts=1)
     site.before_retry = lambda: wait_for(lambda: site.count_held() == 0, "the release before the retry")
     assert site.request(conflicts=1) == [True, True]
+
+
+@pytest.mark.parametrize("has_transaction", [False, True])
+def test_the_reservation_lasts_from_open_through_begin(site, has_transaction):
+    """Zope opens its connection and then begins. Earlier code may have left an empty transaction behind."""
+    manager, is_held = transaction.TransactionManager(), []
+
+    def publish(environ, start_response):
+        if has_transaction:
+            manager.get()
+        with contextlib.closing(site.db.open(manager)):
+            manager.begin()
+            is_held.append(holds_reservation(threading.current_thread()))
+            manager.abort()
+            is_held.append(holds_reservation(threading.current_thread()))
+
+    site.request(conflicts=1)
+    site.middleware._application = publish
+    site.request()
+    assert is_held == [True, False]
 
 
 def test_memory_is_bounded(site, monkeypatch):
