@@ -44,6 +44,14 @@ os.kill(os.getpid(), signal.SIGTERM)
 shop.db.storage.cluster.invalidations._wake.wait()
 """,
     "never": "print('closed')",
+    "never, with a thread that outlives the modules": """
+import threading
+thread = threading.Thread(target=shop.db.lastTransaction)
+thread.start()
+thread.join()
+sys.kept = thread, sys.modules["raftstorage.client.storage.waiting_threads"]
+print("closed")
+""",
 }
 #: Imitates Apache's mod_wsgi, which runs the atexit handlers and then destroys the subinterpreter.
 INTERPRETER = """
@@ -77,6 +85,7 @@ def test_process_exits_however_it_closes_the_database(cluster: FakeCluster) -> N
         for one in running.values():
             one.kill()
     assert all((output, status) == ("closed\n", 0) for output, _, status in ends.values()), ends
+    assert not [errors for _, errors, _ in ends.values() if "Exception ignored" in errors]
 
 
 @pytest.mark.parametrize("close", ["shop.db.close()", ""], ids=["closed", "left open"])
