@@ -28,7 +28,8 @@ class DeliveryFailed(ClusterError):
 class ClusterRolledBack(ClientDisconnected):
     """The cluster was rolled back to an older state during the transaction. Nothing was changed.
 
-    The transaction may have read data that no longer exists.
+    The transaction may have read data that no longer exists. This error is also raised, with a message that says
+    so, if a pack has made it impossible to verify the transaction's snapshot.
     """
 
 

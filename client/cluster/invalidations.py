@@ -37,6 +37,12 @@ MAX_DELIVERY_ATTEMPTS = 5
 #: Polling interval in case a wake-up is lost: the loop may fail to wake a greenlet, or an exception may stop the
 #: notifying thread.
 POLL_INTERVAL_SECONDS = 1.0
+ROLLED_BACK_MESSAGE = (
+    "the cluster was rolled back, or failed over to a site that may be missing commits, during this transaction"
+)
+PACKED_MESSAGE = (
+    "the database was packed while this client was disconnected, so this transaction's snapshot cannot be verified"
+)
 Sink = Callable[[bytes, Sequence[bytes]], object]
 #: A transaction's tid, and the oids that it changed.
 Entry = tuple[bytes, Sequence[bytes]]
@@ -86,6 +92,8 @@ class InvalidationQueue:
         #: The rollback epoch counts the rollbacks of the cluster. `accepted_epoch` advances when a rollback is
         #: queued, and `epoch` when it is delivered.
         self.accepted_epoch = self.epoch = 0
+        #: False if the latest rollback is only a precaution, because a pack has removed the evidence against one.
+        self.is_rollback_proven = True
         #: True while the leader may hold invalidations back for the response to the held commit.
         self.is_deferred = False
         #: A tool without a cache can clear this, so that the oids of large transactions are not kept in memory.
@@ -176,6 +184,11 @@ class InvalidationQueue:
         self.accepted_epoch += 1
         self.accepted = tid
         self._notify()
+
+    @property
+    def rollback_message(self) -> str:
+        """The reason why a transaction of an earlier rollback epoch fails."""
+        return ROLLED_BACK_MESSAGE if self.is_rollback_proven else PACKED_MESSAGE
 
     def is_stale(self, tid: bytes, is_older: Callable[[], bool] = lambda: False) -> bool:
         """Return whether a snapshot at `tid` may contain data that a rollback has discarded.
@@ -349,9 +362,7 @@ class InvalidationQueue:
         queue = self._queue
         self._deliver_pending()
         if self.accepted_epoch and self._was_rolled_back(tid):
-            raise ClusterRolledBack(
-                "earlier invalidations did not arrive: the cluster was rolled back, or the client switched sites"
-            )
+            raise ClusterRolledBack(f"earlier invalidations did not arrive: {self.rollback_message}")
         if self._closed or tid <= self.last:
             callback(tid)
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError, CommitOutcomeUnknown, RequestRefused
@@ -71,6 +72,9 @@ def _commit(participants: Sequence[Participant], trace: str) -> bytes:
     if not isinstance(error, ClusterError):
         raise error
     if isinstance(error, CommitOutcomeUnknown):
+        if any(each.epoch != each.cluster.invalidations.accepted_epoch for each in participants):
+            with suppress(ClusterError):
+                return _resend(participants)  # only looks the commit up
         raise unknown_outcome(participants, error) from error
     raise ParticipantFailed(position, error)
 

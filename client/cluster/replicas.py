@@ -59,9 +59,6 @@ CHECK_INTERVAL_SECONDS = 0.5
 MAX_LAG_SECONDS = 1.0
 #: The client logs a warning when it has had no leader for this long, which is longer than a normal election.
 NO_LEADER_WARNING_SECONDS = 5.0
-ROLLED_BACK_MESSAGE = (
-    "the cluster was rolled back, or failed over to a site that may be missing commits, during this transaction"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +136,7 @@ class Replicas:
         self._last_primary: Site | None = None  # the site's state when it last accepted writes and allocated oids
         self._warned_about_site = False
         self._tid_at_arrival = Z64  # the latest tid when the client started using this site
-        # The first rollback epoch whose commits this site can look up by transaction id.
+        # The first rollback epoch whose commits have failed if this site does not know their transaction id.
         self._first_resolvable_epoch = 0
         # The latest received transaction whose epoch a node has reported, and that epoch's id. With these, a node
         # can prove that it has this client's history even after a pack.
@@ -431,8 +428,8 @@ class Replicas:
             self._adopt_timeline(connection, welcome)
         if not welcome.set_back and self._may_be_rolled_back(connection, welcome):
             log.warning(
-                "%s was packed while this client was disconnected, and cannot prove that it still has transaction "
-                "%s; discarding the client's state, as after a rollback",
+                "%s was packed while this client was disconnected, so the client's last transaction %s cannot be "
+                "verified; clearing the cache, and failing open transactions with a retryable error",
                 address, connection.after_tid.hex(),
             )  # fmt: skip
             self._reset_others(connection)
@@ -564,19 +561,22 @@ class Replicas:
     def _resume_after_rollback(self, connection: Connection, welcome: pb.Welcome) -> None:
         """Continue at the node's last tid. Without a proven point of divergence, all older snapshots are stale."""
         connection.after_tid = welcome.last_tid  # The tid that this connection sent in its Hello was rolled back.
-        self._handle_rollback(welcome.last_tid, welcome.common_tid or Z64, has_ids=False)
+        self._handle_rollback(
+            welcome.last_tid, welcome.common_tid or Z64, has_ids=False, is_proven=welcome.set_back
+        )
 
-    def _handle_rollback(self, tid: bytes, common: bytes, *, has_ids: bool) -> None:
+    def _handle_rollback(self, tid: bytes, common: bytes, *, has_ids: bool, is_proven: bool = True) -> None:
         """Record a rollback, and fail all running flows. See `InvalidationQueue.record_rollback`.
 
-        `has_ids` says whether the nodes can still look up this client's surviving commits by transaction id.
+        `has_ids` says whether a commit whose transaction id the nodes do not know is certain to have failed.
         """
         if not has_ids:
             self._first_resolvable_epoch = self._invalidations.accepted_epoch + 1
         self._epoch_tid = self._epoch_id = b""
+        self._invalidations.is_rollback_proven = is_proven
         self._invalidations.record_rollback(tid, common)
         for runner in list(self._runners):  # the flows may depend on discarded transactions
-            runner.fail(ClusterRolledBack(ROLLED_BACK_MESSAGE))
+            runner.fail(ClusterRolledBack(self._invalidations.rollback_message))
 
     def on_disconnected(self, connection: Connection, error: BaseException | None) -> None:
         if isinstance(error, REFUSALS):
@@ -723,7 +723,7 @@ class Replicas:
         """
         error = None if self._error_type is None else self._error_type(self._error_message)
         if error is None and epoch not in (None, self._invalidations.accepted_epoch):
-            error = ClusterRolledBack(ROLLED_BACK_MESSAGE)
+            error = ClusterRolledBack(self._invalidations.rollback_message)
         if error is None and self.refused:
             error = self._permanent_error()
         if error is not None:
@@ -804,15 +804,16 @@ class Replicas:
         """Return a flow that looks up the outcome of a commit from an earlier rollback epoch.
 
         The transaction is not sent again, because it may have read discarded data. The flow raises
-        CommitLostInFailover if the cluster does not have the commit, and a rollback error if the nodes cannot look
-        it up.
+        CommitLostInFailover if the commit is proven to be missing, and ClusterRolledBack if it is only not found.
         """
-        if epoch < self._first_resolvable_epoch:
-            raise ClusterRolledBack(ROLLED_BACK_MESSAGE)
-        event = yield from retry.leader_flow(
-            self.context, Call("finish", pb.Finish(transaction_id=transaction_id)), timeout
-        )
+        finish = pb.Finish(transaction_id=transaction_id)
+        is_conclusive = epoch >= self._first_resolvable_epoch
+        if not is_conclusive:  # The leader may still hold the vote. A joint commit with no partner cannot succeed.
+            finish.joint.id, finish.joint.participants = transaction_id, 2
+        event = yield from retry.leader_flow(self.context, Call("finish", finish), timeout)
         if event.failure.reason == pb.UNKNOWN_VOTE:
+            if not is_conclusive:
+                raise ClusterRolledBack(self._invalidations.rollback_message)
             raise CommitLostInFailover("the other site was promoted and does not have this commit")
         if event.HasField("failure"):
             raise ClientDisconnected(event.failure.message)

@@ -17,7 +17,6 @@ from raftstorage.client.routing.retry import error_after_send
 from ..cluster import Cluster
 from ..cluster.filling import require_complete
 from ..cluster.joint import resolve_joint_outcome
-from ..cluster.replicas import ROLLED_BACK_MESSAGE
 from ..zodb import POSException
 from .errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
 from .gaps import PACKED_STATUSES, end_copy, record_open_gap
@@ -120,7 +119,7 @@ class Committer:
         epoch = invalidations.epoch
         if getattr(self.thread_state, "epoch", epoch) != epoch:  # fail once: the retry reads the current state
             self.thread_state.epoch = epoch
-            raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
+            raise POSException.ReadConflictError(invalidations.rollback_message)
         snapshot = b"" if tid else check_commit_snapshot(invalidations, transaction)
         if self._is_behind_zeo is None:
             self._is_behind_zeo = count_zeo_storages(self._wrapper) > 0

@@ -23,8 +23,6 @@ from raftstorage.client.zodb import POSException, stack
 from raftstorage.proto.tids import previous_tid
 from transaction.interfaces import DoomedTransaction, TransientError
 
-from ..cluster.replicas import ROLLED_BACK_MESSAGE
-
 #: Set to its `before` tid by a historical view of `open` while it loads. Such a snapshot is a point in time, which
 #: remains valid after a rollback. An argument would not pass through storage wrappers.
 historical_read: ContextVar[bytes] = ContextVar("historical_read", default=b"")
@@ -198,7 +196,7 @@ def check_load_snapshot(invalidations: InvalidationQueue, oid: bytes, before: by
         and historical_read.get() != before
         and not stack.is_historical_load()
     ):
-        error = POSException.ReadConflictError(ROLLED_BACK_MESSAGE, oid=oid)
+        error = POSException.ReadConflictError(invalidations.rollback_message, oid=oid)
         veto_zodb_commit(error)
         raise error
 
@@ -214,5 +212,5 @@ def check_commit_snapshot(invalidations: InvalidationQueue, transaction: Any) ->
         return invalidations.latest
     snapshot = previous_tid(before)
     if invalidations.epoch and invalidations.is_stale(snapshot, _is_snapshot_invalidated):
-        raise POSException.ReadConflictError(ROLLED_BACK_MESSAGE)
+        raise POSException.ReadConflictError(invalidations.rollback_message)
     return snapshot

@@ -75,6 +75,7 @@ class RollbackDetector:
             or seen.tid >= engine.packed_tid
             or any(each.tid == seen.tid for each in position.epochs)
             or UNRECORDED != seen.epoch == find_epoch(engine, seen.tid).id
+            or self._has_transaction(seen.tid)  # a pack keeps a transaction that has a current record
         ):
             return seen.tid
         ends = [*(each.tid for each in position.epochs[1:]), position.last_tid]
@@ -127,7 +128,8 @@ class RollbackDetector:
         ours = find_epoch(engine, min(seen.epoch_tid, tid))
         if seen.epoch and ours.id not in (seen.epoch, UNRECORDED) and not ours.is_restored:
             return True
-        if tid <= max(engine.packed_tid, Z64):
-            return False
-        heads, _ = engine.scanner.transaction_log((int.from_bytes(tid) + 1).to_bytes(8), 1)
-        return [head.tid for head in heads] != [tid]
+        return tid > max(engine.packed_tid, Z64) and not self._has_transaction(tid)
+
+    def _has_transaction(self, tid: bytes) -> bool:
+        heads, _ = self._driver.engine.scanner.transaction_log((int.from_bytes(tid) + 1).to_bytes(8), 1)
+        return [head.tid for head in heads] == [tid]

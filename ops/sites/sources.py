@@ -293,6 +293,8 @@ class ClusterSource(Source):
             raise SiteRoleRefused(
                 "the source site was rolled back to an older copy, and may be missing transactions that "
                 "this cluster has"
+                if self.cluster.invalidations.is_rollback_proven
+                else "the source site was packed while it was unreachable, so the sites must be compared again"
             )
         return found
 

@@ -208,6 +208,8 @@ class SimClient:
         self._catches_up = rng.random() < 0.8
         if not self._catches_up:
             self.replicas.hello = partial(_hello_of_earlier_release, self.replicas.hello)  # type: ignore[method-assign]
+        self._tids_sent: dict[bytes, bool] = {}  # the tid of each Hello, and whether the first had its epoch
+        self.replicas.hello = partial(self._record_hello, self.replicas.hello)  # type: ignore[method-assign]
         # Some clients have no cache. Most of the other caches are small, or track only a few recent changes.
         rng = world.random(f"cache {number}")
         entries, remembered = rng.choice(((0, 2), (0, 2), (10, 1), (100, 4), (100, 50), (1000, 1000)))
@@ -233,8 +235,15 @@ class SimClient:
         """Handle a rollback as `ClientStorage` does."""
         self.cache.roll_back(tid)
         self._oids.clear()
-        self.history.events.append(RolledBack(self.number, self.world.now, tid, self.invalidations.last))
-        self.world.log(f"{self.name} is rolled back to {tid.hex()}")
+        seen, is_proven = self.invalidations.last, self.invalidations.is_rollback_proven
+        had_epoch = self._tids_sent.get(seen, False)
+        self.history.events.append(RolledBack(self.number, self.world.now, tid, seen, is_proven, had_epoch))
+        self.world.log(f"{self.name} {'is rolled back to' if is_proven else 'restarts at'} {tid.hex()}")
+
+    def _record_hello(self, create_hello: Callable[[], pb.Hello]) -> pb.Hello:
+        hello = create_hello()
+        self._tids_sent.setdefault(hello.after_tid, bool(hello.epoch) and hello.epoch_tid == hello.after_tid)
+        return hello
 
     def begin(self) -> None:
         """Begin a transaction."""

@@ -26,9 +26,15 @@ class Opened:
 
 @dataclass(frozen=True)
 class RolledBack(Opened):
-    """A client has learned that its latest tid, `seen`, was rolled back. It restarts at `tid`."""
+    """A client has learned that its latest tid, `seen`, was rolled back. It restarts at `tid`.
+
+    Without `is_proven`, the client only knows that a pack has passed `seen`. `had_epoch` says whether it had sent
+    the epoch of `seen` as a proof.
+    """
 
     seen: bytes
+    is_proven: bool = True
+    had_epoch: bool = False
 
 
 @dataclass(frozen=True)

@@ -137,10 +137,12 @@ class Restorer:
         events: list[Event] = []
         for event in history.events:
             if isinstance(event, RolledBack):
-                if event.seen not in gone:
+                if event.is_proven and event.seen not in gone:
                     raise Violation(
                         f"client {event.client} rolls back from {event.seen.hex()}, which still exists"
                     )
+                if event.had_epoch and event.seen not in gone:
+                    raise Violation(f"client {event.client} discards {event.seen.hex()}, which its epoch proves")
                 begun[event.client] += 1
             client = event.client + MAX_CLIENTS * begun[event.client]
             match event:

@@ -17,7 +17,7 @@ from tests.simulation.blob_workload import BlobLedger, can_expire_uploads
 from tests.simulation.checks import check_all
 from tests.simulation.client import SimClient
 from tests.simulation.faults import Fault
-from tests.simulation.history import Committed, History
+from tests.simulation.history import Committed, History, RolledBack
 from tests.simulation.network import Network
 from tests.simulation.operations import Objects
 from tests.simulation.pack_model import PackModel, check_visible_transactions
@@ -122,6 +122,11 @@ class Tenant:
         replay, objects = self.replay, self.objects
         if not self.history.packed <= replay.packed:
             raise Violation("a read was rejected because of a pack that never happened")
+        visible = {each.tid for each in replay.visible_transactions()}
+        for event in self.history.events:
+            is_unproven = isinstance(event, RolledBack) and not event.is_proven
+            if is_unproven and (event.seen in visible or event.seen >= replay.pack.tid):
+                raise Violation(f"client {event.client} discards {event.seen.hex()}, which no pack has removed")
         check_all(
             select(self.history, replay.truth),
             replay.truth,
@@ -129,7 +134,5 @@ class Tenant:
             total=objects.total,
             lists=objects.lists,
             collected=frozenset(replay.collected),
-            gone=frozenset(
-                {each.tid for each in replay.truth} - {each.tid for each in replay.visible_transactions()}
-            ),
+            gone=frozenset({each.tid for each in replay.truth} - visible),
         )

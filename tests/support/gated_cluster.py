@@ -25,7 +25,7 @@ class Gate:
 
     `mode` is "open", "refused" (connections are closed), "silent" (all data is lost), "mtu" (a connection loses
     everything from its first large piece of data on, in that direction), or "slow" (data is acknowledged at once,
-    and passed on at SLOW_BYTES_PER_SECOND).
+    and passed on at SLOW_BYTES_PER_SECOND). With "one way", only the node's data is lost.
     """
 
     MAX_PIECE_BYTES = 4000
@@ -63,12 +63,21 @@ class Gate:
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.choose_port())
                 with closing(far_writer):
                     await asyncio.gather(
-                        self._copy(reader, far_writer, generation), self._copy(far_reader, writer, generation)
+                        self._copy(reader, far_writer, generation),
+                        self._copy(far_reader, writer, generation, is_from_node=True),
                     )
         self._tasks.discard(task)
 
-    async def _copy(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, generation: int) -> None:
+    async def _copy(
+        self,
+        source: asyncio.StreamReader,
+        target: asyncio.StreamWriter,
+        generation: int,
+        is_from_node: bool = False,
+    ) -> None:
         while data := await source.read(1 << 16):
+            if self.mode == "one way" and is_from_node:
+                generation = -1
             if self.mode == "mtu" and len(data) > self.MAX_PIECE_BYTES:
                 generation = -1
             if self.mode == "slow":

@@ -8,8 +8,8 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.client.cache.memory import RecordCache
-from raftstorage.client.cluster.invalidations import InvalidationQueue
-from raftstorage.client.cluster.replicas import ROLLED_BACK_MESSAGE, Replicas
+from raftstorage.client.cluster.invalidations import ROLLED_BACK_MESSAGE, InvalidationQueue
+from raftstorage.client.cluster.replicas import Replicas
 from raftstorage.client.cluster.runner import FlowRunner
 from raftstorage.node.raft import follower, leader
 from raftstorage.node.raft.core import RaftCore

@@ -116,6 +116,8 @@ async def test_a_client_of_another_timeline_is_rejected_with_both_ids() -> None:
         (15, b"first", 40, False, 15),
         (20, b"", 40, False, 20),
         (15, b"", 40, False, None),
+        (16, b"", 40, False, 16),  # the pack has kept this transaction
+        (16, b"discarded", 40, True, None),
         (25, b"first", 40, True, 20),
         (25, b"first", 0, True, 20),  # the second epoch has reused the tid
         (25, b"discarded", 40, True, None),
@@ -127,6 +129,7 @@ def test_the_epoch_history_decides_after_a_pack(seen, epoch, packed, is_rolled_b
     mock_driver = mock.AsyncMock()
     mock_driver.engine = engine = mock.Mock(last_tid=oid(40), packed_tid=oid(packed))
     engine.epochs.position = Position(oid(40), 0, epochs)
+    engine.scanner.transaction_log.return_value = [pb.CommittedTransaction(tid=oid(16))], b""
     detector, state = RollbackDetector(mock_driver), SeenState(oid(seen), epoch, oid(seen))
     assert asyncio.run(detector.was_rolled_back(mock.Mock(), state)) == is_rolled_back
     assert detector.find_common_tid(state) == (b"" if common is None else oid(common))
