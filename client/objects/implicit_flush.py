@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 import sys
 from contextlib import suppress
-from datetime import date, time, timedelta
+from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from typing import Any
@@ -23,11 +23,12 @@ from persistent.mapping import PersistentMapping
 from .btrees import find_inline_leaf
 from .record_kinds import is_index_node
 
-#: A flush of up to this number of unfinished objects unloads none of them.
+#: A flush of up to this number of unfinished objects unloads none of them. As many of the latest changed objects
+#: stay marked as changed, because a write to the `__dict__` of an unloaded object would be lost.
 MAX_KEPT_OBJECTS = 100
 _SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None), type, Decimal, UUID, PickleCache})
 #: Like scalars, values of these types cannot change, or they report their own changes.
-_TRACKED_TYPES = (Persistent, type, date, time, timedelta, Enum)
+_TRACKED_TYPES = (Persistent, type, date, time, timedelta, tzinfo, Enum)
 
 
 class UnfinishedObjects:
@@ -54,8 +55,11 @@ class UnfinishedObjects:
             if (obj := self._connection.cache.get(self.loaded.pop())) is not None and obj._p_changed is False:
                 obj._p_changed = True
 
-    def shrink_cache(self) -> None:
+    def shrink_cache(self, flushed: list[Any]) -> None:
         """Unload what cannot lose a change, after a flush. The other unfinished objects are marked as changed."""
+        for obj in [each for each in flushed if not is_index_node(each)][-MAX_KEPT_OBJECTS:]:
+            if obj._p_changed is False:
+                obj._p_changed = True
         cache, oids = self._connection.cache, self.loaded if len(self.loaded) > MAX_KEPT_OBJECTS else []
         self._unloaded += oids[: cache.cache_size - len(self._unloaded)]
         for obj in map(cache.get, oids):
@@ -88,12 +92,12 @@ def _find_plain_values(obj: Any) -> list[Any]:
 
 
 def _list_plain(parts: tuple[Any, ...], jar: object = None) -> list[Any]:
-    """Return the plain values that `parts` refer to directly. A tuple counts only if it contains such a value."""
+    """Return the plain values that `parts` refer to directly, counting tuples only if they contain any."""
     found, ignored = {}, {*map(id, parts), id(jar)}
     for value in gc.get_referents(*parts):
         if (cls := type(value)) in _SCALAR_TYPES or id(value) in ignored:
             continue
-        if _list_plain((value,)) if cls is tuple else not issubclass(cls, _TRACKED_TYPES):
+        if _list_plain((value,)) if issubclass(cls, (tuple, frozenset)) else not issubclass(cls, _TRACKED_TYPES):
             found[id(value)] = value
     return [*found.values()]
 

@@ -1,6 +1,9 @@
 """A query never changes what is stored, whatever the flush thresholds are, and its memory stays bounded."""
 
 import io
+from collections import namedtuple
+from copy import deepcopy
+from datetime import UTC
 
 import pytest
 import transaction
@@ -8,11 +11,14 @@ from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, each, load_jsonl
+from raftstorage.client.collections import Collection, InvalidFile, each, load_jsonl
 from raftstorage.client.objects import index_update
+from raftstorage.client.zodb import POSException
 
 from tests.unit.client.collections.invoices import Thing
 from tests.unit.client.collections.thresholds import each_threshold, set_thresholds
+
+Unit = namedtuple("Unit", "name")
 
 
 class Box:
@@ -31,6 +37,16 @@ def revert(connection):
         connection.revert(past.root.scraps)
 
 
+def fail_load(connection):
+    with pytest.raises(InvalidFile):
+        load_jsonl(connection.root.things, io.StringIO('{"n": 90}\n{"n": 90}'), types={"n": int})
+
+
+def fail_import(connection):
+    with pytest.raises(POSException.ExportError):
+        connection.import_(io.BytesIO(b"ZEXP"))
+
+
 #: The calls that may flush the transaction without being asked to.
 FLUSHES = {
     "query": lambda connection: connection.root.things.find(n=0).count(),
@@ -40,6 +56,8 @@ FLUSHES = {
     "copy": lambda connection: connection.copy(connection.root.scraps),
     "revert": revert,
     "load": lambda connection: load_jsonl(connection.root.scraps, io.StringIO('{"n": 1}'), types={"n": int}),
+    "failed load": fail_load,
+    "failed import": fail_import,
 }
 #: How to create a value that has a plain list, and how to get the list.
 SHAPES = {
@@ -107,14 +125,28 @@ def test_new_objects_can_be_added_again_after_an_abort(monkeypatch, threshold):
             assert things.find(n=3).one().lines == [3]
 
 
+@pytest.mark.parametrize("values", [{}, {"lines": []}], ids=["scalars", "plain list"])
+def test_an_import_stores_its_writes_to_the_dict_of_a_new_member(connection, monkeypatch, values):
+    monkeypatch.setattr(index_update, "MAX_UNFLUSHED_CHANGES", 150)
+    things = connection.root.things
+    for n in range(200):
+        thing = things.add(Thing(n=n, **deepcopy(values)))
+        count = things.find(n=0).count()
+        vars(thing).update(count=count)
+    connection.transaction_manager.commit()
+    connection.cache.minimize()
+    assert [thing.count for thing in things] == [1] * 200
+
+
 def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch):
     monkeypatch.setattr(index_update, "MAX_UNFLUSHED_CHANGES", 150)
     things, peak = connection.root.things, 0
+    constants = {"roles": frozenset("a"), "unit": Unit("kg"), "zone": UTC}  # all members share these values
     for n in range(1000):
-        thing = things.add(Thing(n=n, lines=[], options={"sizes": [1]}, tree=OOBTree({1: []})))
+        thing = things.add(Thing(n=n, lines=[], options={"sizes": [1]}, tree=OOBTree({1: []}), **constants))
         first = things.find(n=0).one()
         thing.lines.append(first.n)
         peak = max(peak, connection.cache.cache_non_ghost_count + len(connection.new_objects))
     connection.transaction_manager.commit()
-    assert peak < 400
+    assert peak < 600
     assert all(thing.lines == [0] for thing in things)
