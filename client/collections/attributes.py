@@ -61,7 +61,7 @@ def describe_unstored(member: Any, indexes: Iterable[AnyIndex]) -> str | None:
     A descriptor that keeps its value in `__dict__` under its own name, as validating descriptors do, is fine.
     """
     cls: type = type(member)
-    for name in [name for index in indexes for name in index.attributes if _is_intercepted(cls, name)]:
+    for name in [name for index in indexes for name in index.attributes if is_intercepted(cls, name)]:
         stored = (state := state_of(member)).get(name)
         is_elsewhere = name not in state and (is_computed(cls, name) or is_slot(cls, name))
         if is_elsewhere or ((value := getattr(member, name, None)) is not stored and value != stored):
@@ -70,7 +70,7 @@ def describe_unstored(member: Any, indexes: Iterable[AnyIndex]) -> str | None:
 
 
 @lru_cache(1000)
-def _is_intercepted(cls: type, name: str) -> bool:
+def is_intercepted(cls: type, name: str) -> bool:
     """Return whether reading the attribute may run a descriptor or `__getattr__`."""
     if issubclass(cls, Broken):
         return False

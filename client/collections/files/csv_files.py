@@ -202,7 +202,10 @@ def load_csv(
             if cell == _read_cell(text, loader.types[name], is_escaped=escape_text):
                 # In a column of numbers, 1.234 is an edit of 1.234 unless the point is the decimal separator.
                 is_known = notations[name].decimal == point and not notations[name].is_decimal_assumed
-                return not is_ambiguous or is_known or value_types[name] not in NUMBER_TYPES
+                is_same = not is_ambiguous or is_known or value_types[name] not in NUMBER_TYPES
+                if not (is_same or decimal):  # Otherwise one mistyped cell could multiply the unedited cells.
+                    raise ValueError(f'{name} is {cell}, and it can mean two numbers. Pass decimal="." or ","')
+                return is_same
         return False
 
     parsers = {name: loader.parser(name, notation, where) for name, notation in notations.items()}
@@ -267,7 +270,7 @@ def _find_notations(
         name: stated._replace(
             decimal=stated.decimal or _choose(decimals, name),
             is_day_first=_choose(orders, name),
-            is_decimal_assumed=not (stated.decimal or decimals[name]),
+            is_decimal_assumed=not stated.decimal and len(decimals[name]) != 1,
         )
         for name in types
     }

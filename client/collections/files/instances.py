@@ -35,11 +35,11 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
     missing = [name for name in required_attributes(cls) if name not in values]
     if missing and (dataclasses.is_dataclass(cls) or values.keys() <= parameters.keys()):
         raise ValueError(f"{cls.__name__} requires {', '.join(map(repr, missing))}")
-    arguments = {} if missing else {name: values[name] for name in parameters if name in values}
+    arguments = {} if missing else {name: _copy_containers(values[name]) for name in parameters if name in values}
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         factory: Any = get_origin(field.default_factory) or field.default_factory
         if field.name in arguments and factory in (PersistentList, PersistentMapping):
-            arguments[field.name] = _conform(values[field.name], factory())  # the annotation may say `list`
+            arguments[field.name] = _conform(arguments[field.name], factory())  # the annotation may say `list`
     made = cls.__new__(cls) if missing else cls(**arguments)
     state = getattr(made, "__dict__", {})
     for name, value in values.items():
@@ -55,6 +55,14 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
         except AttributeError as error:
             raise _read_only_error(cls, name) from error
     return made
+
+
+def _copy_containers(value: Any) -> Any:
+    """Copy the nested containers of an argument, so that a constructor cannot change the cell's value in place."""
+    if (cls := type(value)) in (dict, PersistentMapping) and getattr(value, "_p_oid", None) is None:
+        return cls({key: _copy_containers(each) for key, each in value.items()})
+    is_copied = cls in (list, set, tuple, PersistentList) and getattr(value, "_p_oid", None) is None
+    return cls(map(_copy_containers, value)) if is_copied else value
 
 
 def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -> None:

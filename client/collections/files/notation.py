@@ -54,8 +54,8 @@ class Notation(NamedTuple):
         decimal: The decimal separator.
         is_day_first: Whether 01/02/2024 is in February.
         date_format: A `strptime` format that is tried first.
-        is_decimal_assumed: Whether only other columns show `decimal`. It then cannot choose between two readings,
-            because one file may have both localized amounts and coordinates that a program wrote.
+        is_decimal_assumed: Whether the column shows no separator, or both. `decimal` then cannot choose between
+            two readings, because one file may have both localized amounts and coordinates that a program wrote.
     """
 
     decimal: str | None = None

@@ -234,7 +234,7 @@ def _make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], 
     if cls in _MAPPINGS:
         key, item = map(nested, arguments or (Any, Any))
         return lambda value: _MAPPINGS[cls](
-            {key(name): item(each) for name, each in _container(value, dict).items()}
+            _without_duplicates([(key(name), item(each)) for name, each in _container(value, dict).items()])
         )
     if hint is UNKNOWN:
         raise TypeError("its type is unknown. Annotate the attribute, or pass its type in types=")

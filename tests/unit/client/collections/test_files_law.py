@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from uuid import UUID
 
@@ -229,3 +229,64 @@ def test_an_ambiguous_integer_in_a_json_string_is_refused(connection):
     things, _ = store(connection, [Thing(number=0)])
     with pytest.raises(InvalidFile, match="may separate thousands"):
         load_jsonl(things, io.StringIO('{"number": "1.000"}'), types={"number": int})
+
+
+@pytest.mark.parametrize(
+    "cells", [("2,5", "3.5", "2.345"), ("2,5", "3", "2.345"), ("2,5", "3.5", "4.567")], ids=" ".join
+)
+def test_a_mistyped_separator_does_not_multiply_other_cells(connection, cells):
+    things, _ = store(connection, [Thing(number=n, value=value) for n, value in enumerate([1.5, 3.5, 2.345])])
+    text = "number;value\n" + "".join(f"{number};{cell}\n" for number, cell in enumerate(cells))
+    with pytest.raises(InvalidFile, match=r"row 4: .*it can mean"):
+        load_csv(things, io.StringIO(text), update=True, types={"number": int, "value": float})
+
+
+@dataclass(eq=False)
+class Appending(Persistent):
+    """Its constructor changes its arguments in place."""
+
+    number: int
+    events: list[str]
+    by_day: PersistentMapping[str, list[str]]
+
+    def __post_init__(self):
+        self.events.append("created")
+        self.by_day["first"].append("created")
+
+
+def test_a_constructor_does_not_change_a_stored_container_twice(connection, file_format):
+    source, target = store(connection, [Appending(1, [], PersistentMapping(first=[]))])
+    reload(source, target, file_format)
+    assert read_stored(target) == read_stored(source)
+    assert type(target[1].by_day) is PersistentMapping
+
+
+class Cached(Thing):
+    label = cached_property(lambda self: "computed")
+
+
+class Fallback(Thing):
+    def __getattr__(self, name):
+        return "computed" if name == "label" else object.__getattribute__(self, name)
+
+
+class Overriding(Thing):
+    label = property(lambda self: "computed", lambda self, label: setattr(self, "cleared", True))
+
+
+@pytest.mark.parametrize("cls", [Cached, Fallback, Overriding])
+def test_an_attribute_that_only_some_members_store_is_not_cleared(connection, file_format, cls):
+    source, _ = store(connection, [Thing(number=1, label="stored"), cls(number=2)])
+    load = partial(reload, source, source, file_format, update=True, types={"number": int, "label": str})
+    if file_format[1] is load_jsonl:
+        assert not load()
+    else:
+        with pytest.raises(InvalidFile, match="row 3: label is computed"):
+            load()
+
+
+def test_two_spellings_of_one_key_in_a_mapping_are_refused(connection):
+    things, _ = store(connection, [Thing(number=0)])
+    text = '{"number": 1, "value": {"1": "a", "01": "b"}}'
+    with pytest.raises(InvalidFile, match="the same name twice"):
+        load_jsonl(things, io.StringIO(text), types={"number": int, "value": dict[int, str]})
