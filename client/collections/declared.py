@@ -438,5 +438,5 @@ def default_of(cls: type, name: str) -> Any:
     try:
         sort_key(default)
     except TypeError:
-        return None
+        return default if is_multivalued(default) and default and not isinstance(default, Persistent) else None
     return default

@@ -17,7 +17,7 @@ from BTrees.OOBTree import OOTreeSet
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.collections import Collection, at_least, each, nocase, not_, one_of
+from raftstorage.client.collections import Collection, StillReferred, at_least, each, nocase, not_, one_of
 
 from tests.unit.client.collections.invoices import Thing
 from tests.unit.client.collections.thresholds import each_threshold, sample, set_thresholds
@@ -164,3 +164,51 @@ def test_a_text_index_and_a_scan_agree(monkeypatch, connection, cls, threshold):
         connection.transaction_manager.commit()
         things.rebuild()
         connection.sync()
+
+
+class Defaulted(Thing):
+    """Each test gives this class a default for `v`."""
+
+
+@pytest.mark.parametrize("moment", ["before the members", "after the members", "before a second declare"])
+@pytest.mark.parametrize(
+    ("default", "index"),
+    [
+        *product(["a"], ["none", "plain", "unique", "nocase", "composite"]),
+        *product([["a"], frozenset("a"), {"a": 1}], ["none", "each"]),
+    ],
+    ids=str,
+)
+def test_a_class_default_is_found_whenever_the_class_gained_it(monkeypatch, connection, default, index, moment):
+    if moment == "before the members":
+        monkeypatch.setattr(Defaulted, "v", default, raising=False)
+    things = connection.root.things = Collection(Defaulted, **INDEXES[index])
+    things.add(Defaulted(n=1))
+    connection.transaction_manager.commit()
+    monkeypatch.setattr(Defaulted, "v", default, raising=False)
+    if moment == "before a second declare":
+        assert things.declare(**INDEXES[index]) == (index != "none")
+    for _ in ("scanned", "rebuilt"):
+        connection.transaction_manager.commit()
+        assert [things.find(v=value).count() for value in ("a", None)] == [1, 0]
+        things.rebuild()
+        connection.sync()
+    assert things.check() == []
+
+
+@pytest.mark.parametrize("index", ["plain", "unique", "each"])
+@pytest.mark.parametrize("shape", ["object", "tuple", "list", "list of tuples"])
+def test_a_reference_is_protected_or_refused(connection, index, shape):
+    targets = connection.root.targets = Collection(Thing)
+    things = connection.root.things = Collection(Thing, protects=["v"], **INDEXES[index])
+    target = targets.add(Thing())
+    connection.transaction_manager.commit()
+    value = {"object": target, "tuple": (target,), "list": [target], "list of tuples": [(target, "role")]}[shape]
+    if shape in (("tuple", "list") if index == "each" else ("object",)):
+        things.add(Thing(v=value))
+        with pytest.raises(StillReferred):
+            targets.remove(target)
+    else:
+        with pytest.raises(TypeError):
+            things.add(Thing(v=value))
+    connection.abort()
