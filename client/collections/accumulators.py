@@ -1,4 +1,4 @@
-"""The running results of aggregates. Each receives sorted batches of entries, and keeps only what it needs."""
+"""The running results of aggregates. Each adds sorted, non-empty batches, and keeps only what it needs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from decimal import Decimal
 from fractions import Fraction
 from numbers import Integral
 from operator import itemgetter
-from typing import Any, Protocol
+from typing import Any
 
 from .columns import Entry, split_by_key, without_none
 from .sort_keys import DURATION, NUMBER, Key
@@ -21,11 +21,6 @@ MAX_SUM_DIGITS = 10_000
 _EXACT = decimal.Context(MAX_SUM_DIGITS, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX, traps=[decimal.Inexact])
 #: A sum combines its terms when it has more than this number.
 MAX_PENDING_TERMS = 1000
-
-
-class Accumulator(Protocol):
-    def add(self, entries: list[Entry]) -> None:
-        """Include a batch of sorted entries, which is not empty."""
 
 
 class Tally:

@@ -14,7 +14,7 @@ from .grouping import Group, Result, accumulate_groups, label_groups
 from .type_check import declared_type
 
 #: The only group of an aggregate without `group_by`.
-_ALL_MATCHES: Group = ((), 0)
+ALL_MATCHES: Group = ((), 0)
 
 
 class Groups:
@@ -120,7 +120,7 @@ class Groups:
             TypeError: A value cannot be indexed.
         """
         selection, by = self._run()
-        return label_groups(by, _find_distinct(selection, by, name))
+        return label_groups(by, find_distinct(selection, by, name))
 
     def explain(self, aggregate: str | None = None) -> str:
         """Describe which attributes are read from an index, and which by loading the members.
@@ -142,7 +142,7 @@ class Groups:
 
     def _add_up(self, name: str, default: Any, *, is_average: bool) -> dict[Any, Any]:
         selection, by = self._run()
-        return label_groups(by, _add_up(selection, by, name, default, is_average=is_average))
+        return label_groups(by, add_up(selection, by, name, default, is_average=is_average))
 
     def _find_extremes(self, name: str, default: Any, *, is_max: bool) -> dict[Any, Any]:
         selection, by = self._run()
@@ -153,21 +153,11 @@ class Groups:
         return label_groups(by, {group: values.get(group, default) for group in groups})
 
 
-def add_up(selection: Selection, name: str, default: Any, *, is_average: bool) -> Any:
-    """Implement `Query.sum` and `Query.avg`."""
-    return _add_up(selection, (), name, default, is_average=is_average)[_ALL_MATCHES]
-
-
 def find_extreme(selection: Selection, name: str, default: Any, *, is_max: bool) -> Any:
     """Implement `Query.min` and `Query.max`."""
     column = Column(selection, name, is_single=True)
     entry = column.extreme_entry(is_max=is_max)
     return default if entry is None else column.original_values([entry])[0]
-
-
-def find_distinct(selection: Selection, name: str) -> list[Any]:
-    """Implement `Query.distinct`."""
-    return _find_distinct(selection, (), name)[_ALL_MATCHES]
 
 
 def _accumulate(
@@ -182,17 +172,17 @@ def _accumulate(
     result = create()
     for _, batch in selection.read([column], keeps_indexes=keeps_index):
         result.add(batch)
-    return {_ALL_MATCHES: result}
+    return {ALL_MATCHES: result}
 
 
-def _find_distinct(selection: Selection, by: Sequence[Column], name: str) -> dict[Group, list[Any]]:
+def find_distinct(selection: Selection, by: Sequence[Column], name: str) -> dict[Group, list[Any]]:
     column = Column(selection, name)
     tallies = _accumulate(selection, by, column, Tally, keeps_index=False)
     values = iter(column.original_values([entry for each in tallies.values() for entry in each.sorted_entries()]))
     return {group: list(islice(values, len(tally.first))) for group, tally in tallies.items()}
 
 
-def _add_up(
+def add_up(
     selection: Selection, by: Sequence[Column], name: str, default: Any, *, is_average: bool
 ) -> dict[Group, Any]:
     column = Column(selection, name, is_single=True)

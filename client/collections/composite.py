@@ -59,7 +59,7 @@ class IndexPath(NamedTuple):
 
     def bound(self, keys: Sequence[Any]) -> Any:
         """Return the position in the tree that corresponds to these keys or bounds of the leading attributes."""
-        return _bound(self.definition, keys)
+        return (COMPOSITE, tuple(keys)) if self.is_composite else keys[0]
 
     def entry_batches(self, *, reverse: bool = False) -> Iterator[list[Entry]]:
         is_unique = isinstance(self.tree, Uniques)
@@ -137,6 +137,7 @@ def _match(index: AnyIndex, tree: Any, nodes: list[PlanNode]) -> IndexPath:
     fixed: tuple[Key, ...] = ()
     ranges: Sequence[Range] = [ALL_KEYS]
     covered: list[PlanNode] = []
+    bound = IndexPath(index, tree, ranges, fixed, covered, nodes).bound
     for name in index.attributes:
         matching = [node for node in nodes if node.condition and node.condition.name == name]
         if not matching:
@@ -145,11 +146,7 @@ def _match(index: AnyIndex, tree: Any, nodes: list[PlanNode]) -> IndexPath:
         if covered and len(prefixes) * len(allowed) > MAX_COMBINED_RANGES:
             break
         covered += matching
-        ranges = [
-            Range(_bound(index, (*prefix, low)), _bound(index, (*prefix, high)))
-            for prefix in prefixes
-            for low, high in allowed
-        ]
+        ranges = [Range(bound((*each, low)), bound((*each, high))) for each in prefixes for low, high in allowed]
         is_equality = all(len(low) == 2 and high == (*low, math.inf) for low, high in allowed)
         if not is_equality:
             break
@@ -157,7 +154,3 @@ def _match(index: AnyIndex, tree: Any, nodes: list[PlanNode]) -> IndexPath:
         if len(prefixes) == 1:
             fixed = prefixes[0]
     return IndexPath(index, tree, ranges, fixed, covered, [node for node in nodes if node not in covered])
-
-
-def _bound(index: AnyIndex, keys: Sequence[Any]) -> Any:
-    return (COMPOSITE, tuple(keys)) if len(index.attributes) > 1 else keys[0]

@@ -13,7 +13,7 @@ from copy import copy
 from datetime import date, datetime
 from enum import Flag
 from types import FunctionType
-from typing import Any, Protocol
+from typing import Any
 
 from persistent import Persistent
 from raftstorage.client.objects.record_kinds import is_collection
@@ -42,14 +42,6 @@ ALL_KEYS = Range((0,), MAX_KEY)
 MAX_REPR_VALUES = 5
 
 
-class Subquery(Protocol):
-    """A query whose results serve as the values of `one_of`."""
-
-    _collection: Any
-
-    def ids(self) -> list[bytes]: ...
-
-
 class Condition:
     """A condition on one attribute, expressed as ranges of index keys.
 
@@ -69,7 +61,7 @@ class Condition:
         values: Sequence[Any],
         ranges: Iterable[Range],
         *,
-        subquery: Subquery | None = None,
+        subquery: Any = None,
         checks_types: bool = True,
         prefix: str | None = None,
     ) -> None:

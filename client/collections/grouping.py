@@ -8,11 +8,11 @@ from itertools import product
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from .accumulators import Accumulator
+from .accumulators import Extreme, Tally, Total
 from .columns import Column, Entry, Selection, split_by_key
 from .sort_keys import NONE, Key
 
-Result = TypeVar("Result", bound=Accumulator)
+Result = TypeVar("Result", bound=Tally | Extreme | Total)
 
 #: A group's key in each grouping attribute, and the lowest id of its members.
 Group = tuple[tuple[Key, ...], int]

@@ -6,7 +6,6 @@ this module's name, and recomputes the indexes instead of restoring them.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Any
 
@@ -15,6 +14,7 @@ from BTrees.LOBTree import LOBTree, LOBucket
 from BTrees.OOBTree import OOBTree, OOBucket, OOSet, OOTreeSet
 from raftstorage.client.objects.index_state import pack_text_leaf, unpack_text_leaf
 
+from .scan import locate_leaf
 from .sort_keys import Key, has_none
 from .tokenizer import Tokenizer, word_weights, words, words_v1
 
@@ -129,13 +129,8 @@ def remove_key(tree: Any, key: Any, member_id: int) -> None:
 
 def leaf_of(tree: Any, key: Any) -> Any:
     """Return the leaf of a BTree that contains `key`, or would contain it."""
-    while hasattr(type(tree), "max_leaf_size"):
-        state = tree.__getstate__()
-        if state is None or len(state) == 1:  # a small tree stores its only leaf inline
-            return tree
-        parts = state[0]
-        tree = parts[bisect_right(parts[1::2], key) * 2]
-    return tree
+    position = locate_leaf(tree, key)
+    return tree if position is None else position.leaves[position.leaf_index]  # a small tree has its leaf inline
 
 
 def unique_key(key: tuple[Any, ...], member_id: int) -> tuple[Any, ...]:

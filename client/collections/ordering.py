@@ -7,8 +7,8 @@ memory. Members with equal values are sorted by id, in the direction of the firs
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from functools import total_ordering
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cmp_to_key
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -39,6 +39,8 @@ class SortField(NamedTuple):
 
 #: A member's position in the sort order: the keys of its sort attributes, followed by its id.
 Position = tuple[Any, ...]
+#: Wraps a key to invert its sort order.
+_invert: Callable[[Key], Any] = cmp_to_key(lambda one, other: (one < other) - (other < one))
 
 
 class Order:
@@ -240,18 +242,4 @@ class Order:
         if self._has_one_direction:
             return position
         keys = zip(position, self._by, strict=False)
-        return (*(key if by.reverse == self.is_descending else _Inverted(key) for key, by in keys), position[-1])
-
-
-@total_ordering
-class _Inverted:
-    """Wraps a key to invert its sort order."""
-
-    def __init__(self, key: Key) -> None:
-        self._key = key
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Inverted) and self._key == other._key
-
-    def __lt__(self, other: _Inverted) -> bool:
-        return other._key < self._key
+        return (*(key if by.reverse == self.is_descending else _invert(key) for key, by in keys), position[-1])

@@ -22,7 +22,7 @@ from .fulltext import Ranking, parse
 from .index_set import IndexedCollection
 from .ordering import Order, SortField
 from .pages import Page, read_page
-from .planner import FullScan, Plan, PlanNode, QueryContext, plan_all, plan_and, plan_condition, plan_not, plan_or
+from .planner import FullScan, Plan, PlanNode, QueryContext, plan_and, plan_condition, plan_not, plan_or
 from .search_syntax import Term
 
 Member = TypeVar("Member")
@@ -45,7 +45,7 @@ class Query(Generic[Member]):
 
     def __init__(self, collection: IndexedCollection[Member]) -> None:
         self._collection = collection
-        self._plan: Plan = plan_all
+        self._plan: Plan = FullScan
         self._words: tuple[Term, ...] = ()  # search terms by which results are ranked
         self._by: tuple[SortField, ...] | None = None  # None if the order is unspecified
         self._reverse = False
@@ -320,7 +320,7 @@ class Query(Generic[Member]):
             AttributeError: No member has the attribute.
             TypeError: The values are not all numbers or all timedeltas, or they mix float and Decimal.
         """
-        return aggregates.add_up(self._select(), name, default, is_average=False)
+        return aggregates.add_up(self._select(), (), name, default, is_average=False)[aggregates.ALL_MATCHES]
 
     def avg(self, name: str, *, default: Any = None) -> Any:
         """Return the average of an attribute over the matching members.
@@ -336,7 +336,7 @@ class Query(Generic[Member]):
             AttributeError: No member has the attribute.
             TypeError: The values are not all numbers or all timedeltas, or they mix float and Decimal.
         """
-        return aggregates.add_up(self._select(), name, default, is_average=True)
+        return aggregates.add_up(self._select(), (), name, default, is_average=True)[aggregates.ALL_MATCHES]
 
     def min(self, name: str, *, default: Any = None) -> Any:
         """Return the value of an attribute that sorts first among the matching members.
@@ -384,7 +384,7 @@ class Query(Generic[Member]):
             AttributeError: No member has the attribute.
             TypeError: A value cannot be indexed.
         """
-        return aggregates.find_distinct(self._select(), name)
+        return aggregates.find_distinct(self._select(), (), name)[aggregates.ALL_MATCHES]
 
     def group_by(self, *names: str) -> Groups:
         """Group the matching members for an aggregate, as in `group_by("status").sum("total")`.

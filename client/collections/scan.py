@@ -54,7 +54,7 @@ def scan_range(tree: Any, key_range: Range, *, reverse: bool = False, pairs: boo
     low, high = key_range
     batch_leaves = 1
     while low < high:
-        position = _locate(tree, high if reverse else low, below=reverse)
+        position = locate_leaf(tree, high if reverse else low, below=reverse)
         if position is None:
             found = tree.items if pairs else tree.keys
             yield list(found(low, high, False, True))[:: -1 if reverse else 1]
@@ -86,8 +86,8 @@ def estimate_count(tree: Any, key_range: Range) -> int:
     """Estimate the number of keys in a range, using only the tree's internal nodes."""
     if key_range.low >= key_range.high:
         return 0
-    first = _locate(tree, key_range.low)
-    last = _locate(tree, key_range.high, below=True)
+    first = locate_leaf(tree, key_range.low)
+    last = locate_leaf(tree, key_range.high, below=True)
     if first is None or last is None:
         return sum(1 for _ in tree.keys(*key_range, False, True))
     leaves = (last.fraction - first.fraction) * (first.estimated_leaves + last.estimated_leaves) / 2
@@ -110,7 +110,7 @@ def find_member_ids(tree: Any, prefix: tuple[Any, ...], member_ids: Sequence[int
     for member_id in sorted(member_ids):
         key = (*prefix, member_id)
         if position is None or (position.high is not None and key >= position.high):
-            position = _locate(tree, key)
+            position = locate_leaf(tree, key)
             if position is None:
                 break
         leaf = position.leaves[bisect_right(position.bounds, key)]
@@ -119,7 +119,7 @@ def find_member_ids(tree: Any, prefix: tuple[Any, ...], member_ids: Sequence[int
     return {number for number in member_ids if (*prefix, number) in tree}
 
 
-def _locate(tree: Any, key: Any, *, below: bool = False) -> _LeafPosition | None:
+def locate_leaf(tree: Any, key: Any, *, below: bool = False) -> _LeafPosition | None:
     """Locate the leaf that `key` belongs in, or with `below`, the leaf of the preceding key.
 
     Returns None if the tree is so small that it has no separate leaves.

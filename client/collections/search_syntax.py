@@ -56,7 +56,7 @@ def parse_query(text: str) -> Expression | None:
     if '"' not in text:  # Next to straight quotes, typographic quotes are just punctuation, as in a pasted title.
         text = _TYPOGRAPHIC_QUOTES.sub('"', text)
     try:
-        return _Parser(text).parse()
+        return _Parser(text).parse_query(closing=_END)
     except (_InvalidQuery, RecursionError):
         tokens = dict.fromkeys(_TOKEN.findall(_EXCLUDED_GROUP.sub(" ", text)))
         return _combine("and", [_parse_term(token) for token in tokens if not token.startswith("-")])
@@ -68,9 +68,6 @@ class _Parser:
     def __init__(self, text: str) -> None:
         self._tokens = deque([*_TOKEN.findall(text), _END])
 
-    def parse(self) -> Expression | None:
-        return self._parse_query(closing=_END)
-
     def _peek(self) -> str:
         token: str = self._tokens[0]
         return token.lower()
@@ -81,7 +78,7 @@ class _Parser:
         self._tokens.popleft()
         return True
 
-    def _parse_query(self, closing: str) -> Expression | None:
+    def parse_query(self, closing: str) -> Expression | None:
         groups = [self._parse_group()]
         while self._accept("or"):
             groups.append(self._parse_group())
@@ -101,9 +98,9 @@ class _Parser:
 
     def _parse_operands(self) -> list[Expression | None]:
         if self._accept("("):
-            return [self._parse_query(closing=")")]
+            return [self.parse_query(closing=")")]
         if self._accept("-("):
-            return [_negate(self._parse_query(closing=")"))]
+            return [_negate(self.parse_query(closing=")"))]
         terms = []
         while self._peek() not in _NOT_TERMS:
             terms.append(_parse_term(self._tokens.popleft()))

@@ -60,7 +60,29 @@ def sort_key(value: Any) -> Key:
     oid = getattr(value, "_p_oid", b"")
     if type(oid) is bytes and oid:
         return OBJECT, oid
-    return _uncommon_sort_key(value)
+    if isinstance(value, str):  # a subclass, such as StrEnum
+        return TEXT, str.__str__(value)
+    if isinstance(value, int):  # a subclass, such as bool
+        return NUMBER, int(value)
+    if isinstance(value, bytes | bytearray):
+        return BYTES, bytes(value)
+    if isinstance(value, time):
+        return TIME, time(value.hour, value.minute, value.second, value.microsecond)
+    if isinstance(value, timedelta):
+        return DURATION, timedelta(value.days, value.seconds, value.microseconds)
+    if isinstance(value, UUID):
+        return IDENTIFIER, value.bytes
+    if isinstance(value, Enum):
+        return ENUM, sort_key(value.value)
+    if isinstance(value, tuple):  # a named tuple
+        return TUPLE, tuple(map(sort_key, value))
+    try:
+        return NUMBER, operator.index(value)  # integer-like types, such as numpy's
+    except TypeError:
+        raise TypeError(
+            f"a {type(value).__name__} is not searchable: indexes support None, numbers, strings, "
+            "bytes, dates, times, UUIDs, Enum members, persistent objects, and tuples of these"
+        ) from None
 
 
 def search_key(value: Any) -> Key:
@@ -107,29 +129,3 @@ def display_value(key: Key) -> Any:
     if kind == COMPOSITE:
         return tuple(map(display_value, value))
     return datetime.min + timedelta(microseconds=value - MICROSECONDS_PER_DAY) if kind == DATETIME else value
-
-
-def _uncommon_sort_key(value: Any) -> Key:
-    if isinstance(value, str):  # a subclass, such as StrEnum
-        return TEXT, str.__str__(value)
-    if isinstance(value, int):  # a subclass, such as bool
-        return NUMBER, int(value)
-    if isinstance(value, bytes | bytearray):
-        return BYTES, bytes(value)
-    if isinstance(value, time):
-        return TIME, time(value.hour, value.minute, value.second, value.microsecond)
-    if isinstance(value, timedelta):
-        return DURATION, timedelta(value.days, value.seconds, value.microseconds)
-    if isinstance(value, UUID):
-        return IDENTIFIER, value.bytes
-    if isinstance(value, Enum):
-        return ENUM, sort_key(value.value)
-    if isinstance(value, tuple):  # a named tuple
-        return TUPLE, tuple(map(sort_key, value))
-    try:
-        return NUMBER, operator.index(value)  # integer-like types, such as numpy's
-    except TypeError:
-        raise TypeError(
-            f"a {type(value).__name__} is not searchable: indexes support None, numbers, strings, "
-            "bytes, dates, times, UUIDs, Enum members, persistent objects, and tuples of these"
-        ) from None

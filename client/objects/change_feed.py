@@ -79,13 +79,6 @@ def find_relinked(
     return (gone ^ new).difference(changed), has_new
 
 
-class GraphChange(NamedTuple):
-    """The oids of the objects that a transaction made reachable (`added`) or unreachable (`deleted`)."""
-
-    added: list[bytes]
-    deleted: list[bytes]
-
-
 class ReachabilityGraph:
     """The objects that are reachable from the root after transaction `tid`, and the references between them.
 
@@ -103,8 +96,11 @@ class ReachabilityGraph:
         self._referrers: dict[bytes, bytes | dict[bytes, None]] = {}
         self._add_reachable([Z64], tid)
 
-    def apply_transaction(self, tid: bytes, changed: Sequence[bytes]) -> GraphChange:
-        """Update the graph with the next transaction. If this raises, the graph must be discarded."""
+    def apply_transaction(self, tid: bytes, changed: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Apply the next transaction, and return the oids that it made reachable and those it made unreachable.
+
+        If this raises, the graph must be discarded.
+        """
         self.has_missing_records = False
         linked: list[bytes] = []
         unlinked: list[bytes] = []
@@ -133,7 +129,7 @@ class ReachabilityGraph:
         both = set(added).intersection(deleted)
         if both:
             added, deleted = ([oid for oid in oids if oid not in both] for oids in (added, deleted))
-        return GraphChange(added, deleted)
+        return added, deleted
 
     def referrers(self, oid: bytes) -> list[bytes]:
         """Return the reachable objects that refer to `oid`."""
@@ -433,8 +429,10 @@ class ChangeFeed:
                 if self._graph is not None:
                     graph, self._graph = self._graph, None  # discard the graph if the update fails
                     change.added, change.deleted = graph.apply_transaction(change.tid, change.changed)
-                    if graph.has_missing_records:
-                        self._require_unpacked(change.tid)
+                    # A pack may have passed the transaction since the feed read that transaction.
+                    may_be_packed = graph.has_missing_records and self._features.has_last_pack
+                    if may_be_packed and (packed := self._storage.lastPack()) > change.tid:
+                        raise _lost_to_pack_error(packed)
                     change.oids = list({*change.changed, *change.added, *change.deleted})
                     self._graph = graph
                 self._read_to, self._is_tid = change.tid, True
@@ -454,11 +452,6 @@ class ChangeFeed:
             self._pages = None
             return self._waits and self._up_to < self._latest_tid()
         return True
-
-    def _require_unpacked(self, tid: bytes) -> None:
-        """Raise ChangesLost if a pack has passed transaction `tid` since the feed read that transaction."""
-        if self._features.has_last_pack and (packed := self._storage.lastPack()) > tid:
-            raise _lost_to_pack_error(packed)
 
     def _latest_tid(self) -> bytes:
         """Return the tid of the latest transaction that a connection could see now."""

@@ -15,7 +15,7 @@ leaf: one for lookups, and one for iteration.
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any
 
 from ..zodb import POSException, blob
 from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
@@ -24,15 +24,6 @@ from .error_context import foreign_object_error, format_object
 from .field_defaults import release_defaults
 from .index_update import IndexingConnection
 from .record_kinds import is_collection, is_index_node
-
-if TYPE_CHECKING:
-    from .strict import StrictChecker
-
-
-class SerializingConnection(IndexingConnection, Protocol):
-    """The parts of `Connection` that `ChangeSerializer` uses."""
-
-    strict_checker: StrictChecker | None
 
 
 class ChangeSerializer:
@@ -48,7 +39,7 @@ class ChangeSerializer:
 
     def __init__(
         self,
-        connection: SerializingConnection,
+        connection: IndexingConnection,
         registered: list[Any],
         new: Container[bytes],
         store: Callable[[Any, bytes, str | None], None],

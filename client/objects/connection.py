@@ -188,7 +188,7 @@ class Connection:
             ValueError: `obj` does not belong to this connection.
         """
         self._require_open()
-        return export_module.export(self, obj, file)
+        return len(export_module.export(self, obj, file))
 
     def import_(self, file: export_module.File) -> Any:
         """Import the output of `export` or of ZODB's `exportFile` as new objects.
@@ -509,9 +509,7 @@ class Connection:
         except BaseException:
             # A PersistentMapping or PersistentList has already applied the change.
             self._pending_invalidations.append(obj._p_oid)
-            if (
-                self.is_historical
-            ):  # A historical connection has no transaction boundary that would discard the change.
+            if self.is_historical:  # It has no transaction boundary that would discard the change.
                 obj._p_invalidate()
             raise
 

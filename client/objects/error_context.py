@@ -87,10 +87,12 @@ def unpicklable_error(obj: Any, state: Any, error: Exception) -> CannotBeStored:
 
 def _find_unpicklable_path(state: Any, depth: int = 3) -> str:
     """Return the path to the value in `state` that cannot be pickled, such as `.engine['lock']`."""
-    for name, part in _named_items(state, attributes=depth == 3):
+    is_mapping = isinstance(state, Mapping)
+    for key, part in state.items() if is_mapping else enumerate(state if isinstance(state, list | tuple) else ()):
         try:
             Pickler(io.BytesIO(), _persistent_id).dump(part)
         except Exception:
+            name = f".{key}" if is_mapping and depth == 3 else f"[{key!r}]"
             return name + (_find_unpicklable_path(part, depth - 1) if depth else "")
     return ""
 
@@ -98,15 +100,6 @@ def _find_unpicklable_path(state: Any, depth: int = 3) -> str:
 def _persistent_id(value: Any) -> Any:
     """Replace a persistent object with its class, the only part of it that is pickled into a referring record."""
     return current_definition(type(value)) if isinstance(value, Persistent | WeakRef) else None
-
-
-def _named_items(value: Any, *, attributes: bool) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, Mapping):
-        for key, each in value.items():
-            yield f".{key}" if attributes else f"[{key!r}]", each
-    elif isinstance(value, list | tuple):
-        for number, each in enumerate(value):
-            yield f"[{number}]", each
 
 
 class Step(NamedTuple):

@@ -13,10 +13,9 @@ import os
 import shutil
 import tempfile
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from io import BytesIO
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
@@ -24,9 +23,9 @@ from persistent import Persistent
 from raftstorage.proto.records import references
 
 from ..zodb import Broken, POSException
-from ..zodb.pickles import Pickler, replace_fallback_names
+from .conflict_resolution import PersistentReference, dump_record
 from .error_context import format_error
-from .index_state import strip_index_state
+from .index_state import attributes_in, pop_index_state
 from .record_graph import PREFETCH_BATCH_SIZE
 from .record_kinds import is_blob, is_collection_record
 from .serialize import Unpickler
@@ -46,13 +45,8 @@ File = str | os.PathLike[str] | IO[bytes]
 FindOriginal = Callable[[bytes], tuple[Any, ...] | None]
 
 
-def export(connection: ObjectWriter, start: Persistent, file: File) -> int:
-    """Implement `Connection.export`."""
-    return len(_write_objects(connection, start, file))
-
-
-def _write_objects(connection: ObjectWriter, start: Persistent, file: File) -> set[bytes]:
-    """Write an export file, and return the oids of its objects."""
+def export(connection: ObjectWriter, start: Persistent, file: File) -> set[bytes]:
+    """Implement `Connection.export`, and return the oids of the exported objects."""
     require_persistent(start)
     connection.flush()  # include uncommitted changes, and assign oids to new objects
     if start._p_jar is not connection:
@@ -127,7 +121,7 @@ def copy(connection: IndexingConnection, start: Persistent) -> Any:
             source.exportFile(start._p_oid, file)
             file.seek(0)
             return import_(connection, file)
-        copied = _write_objects(source, start, file)
+        copied = export(source, start, file)
         file.seek(0)
         return import_(connection, file, partial(_find_original, source.db(), connection.db(), copied))
 
@@ -152,13 +146,8 @@ def require_persistent(start: object) -> None:
         )
 
 
-@contextmanager
-def _open_file(file: File, mode: str) -> Iterator[IO[bytes]]:
-    if isinstance(file, str | os.PathLike):
-        with Path(file).open(mode) as opened:
-            yield opened
-    else:
-        yield file
+def _open_file(file: File, mode: str) -> AbstractContextManager[IO[bytes]]:
+    return Path(file).open(mode) if isinstance(file, str | os.PathLike) else nullcontext(file)
 
 
 def _read_exactly(source: IO[bytes], size: int) -> bytes:
@@ -186,13 +175,10 @@ def _read_blob_to_file(connection: ObjectReader, source: IO[bytes]) -> str:
 # ---- records ---------------------------------------------------------------------------------------------------
 
 
-class _Reference:
-    """A placeholder for a persistent reference while a record is being rewritten."""
+class _Reference(PersistentReference):
+    """A placeholder that can be a key of a mapping or an item of a set."""
 
-    __slots__ = ("reference",)
-
-    def __init__(self, reference: Any) -> None:
-        self.reference = reference
+    __eq__, __hash__ = object.__eq__, object.__hash__  # type: ignore[assignment]
 
 
 def rewrite_record(
@@ -216,18 +202,14 @@ def rewrite_record(
             oid, *cls = reference if type(reference) is tuple else (reference,)
             if type(oid) is str:  # Python 2 pickled oids as `str`
                 oid = oid.encode("ascii")
-            return _Reference((map_oid(oid), _class_reference(cls[0])) if cls else map_oid(oid))
+            return _Reference((map_oid(oid), cls[0]) if cls else map_oid(oid))
         if len(reference) == 1:
             reference = ["w", (reference[0],)]
         kind, parts = reference
         if kind == "w" and len(parts) == 1:
             parts = find_original(parts[0]) or (map_oid(parts[0]),)
-        elif kind == "m":
-            parts = (*parts[:2], _class_reference(parts[2]))
         return _Reference([kind, parts])
 
-    file = BytesIO()
-    pickler = Pickler(file, lambda part: part.reference if type(part) is _Reference else None)
     unpickler = Unpickler(record, connection.db().classes.find, refer)
     try:
         meta = unpickler.load()
@@ -235,12 +217,12 @@ def rewrite_record(
             meta = _class_reference(meta[0]), meta[1]
         elif _class_reference(meta) is not meta:
             meta = _class_reference(meta), None
-        pickler.dump(meta)
         state = unpickler.load()
-        pickler.dump(strip_index_state(state) if is_copy else state)
+        if is_copy:
+            pop_index_state(attributes_in(state))
+        return dump_record(meta, state)
     except Exception as error:
         raise POSException.ExportError(f"cannot rewrite a record: {format_error(error)}") from error
-    return replace_fallback_names(file.getvalue())
 
 
 def _class_reference(cls: Any) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .index_state import BROKEN_STATE, INDEX_STATE_ATTRIBUTES, attributes_in
+from .index_state import BROKEN_STATE, INDEX_STATE_ATTRIBUTES, attributes_in, pop_index_state
 
 if TYPE_CHECKING:
     from .interfaces import ObjectWriter
@@ -39,7 +39,7 @@ class IndexStateTable:
 
     def extract(self, obj: Any) -> None:
         """Move the index state of a newly loaded object into the table."""
-        index_state = _pop_index_state(_attributes_of(obj))
+        index_state = pop_index_state(_attributes_of(obj))
         if self.modified and obj._p_oid in self.modified:
             return
         if index_state:
@@ -53,7 +53,7 @@ class IndexStateTable:
         attributes = _attributes_of(obj)
         # Drop any index attributes that the application copied from `oldstate` or similar.
         if not attributes.keys().isdisjoint(INDEX_STATE_ATTRIBUTES):
-            _pop_index_state(attributes)
+            pop_index_state(attributes)
         index_state = self.by_oid.get(obj._p_oid)
         if not index_state:
             return self._connection.writer.serialize(obj)
@@ -61,7 +61,7 @@ class IndexStateTable:
             attributes.update(index_state)
             return self._connection.writer.serialize(obj)
         finally:
-            _pop_index_state(attributes)
+            pop_index_state(attributes)
 
     def prune(self) -> None:
         """Drop the entries of objects that are no longer loaded, if there are many."""
@@ -77,11 +77,3 @@ class IndexStateTable:
 def _attributes_of(obj: Any) -> dict[str, Any]:
     attributes: dict[str, Any] = getattr(obj, "__dict__", {})
     return attributes_in(attributes[BROKEN_STATE]) if BROKEN_STATE in attributes else attributes
-
-
-def _pop_index_state(attributes: dict[str, Any]) -> dict[str, Any]:
-    index_state = {}
-    for name in INDEX_STATE_ATTRIBUTES:
-        if name in attributes:
-            index_state[name] = attributes.pop(name)
-    return index_state

@@ -51,7 +51,8 @@ class LoadGuard:
             asyncio.get_running_loop()
         except RuntimeError:
             return self._load(oid)
-        if self._strict and not self._connection.is_changing() and not self._is_interior_node(oid):
+        cache = self._connection.cache  # BTrees cannot handle a failure to load an interior node.
+        if self._strict and not self._connection.is_changing() and not is_interior_node(cache.get(oid), cache):
             what, advice = _describe_unloaded(self._connection, oid, self._has_paths)
             raise NotLoaded(f"{what} is not loaded, and loading it would block the event loop: {advice}")
         found = self._load(oid)
@@ -60,10 +61,6 @@ class LoadGuard:
             missing = _describe_unloaded(self._connection, oid, self._has_paths)
             log.warning("%s was not loaded, and loading it blocked the event loop: %s", *missing)
         return found
-
-    def _is_interior_node(self, oid: bytes) -> bool:
-        """Return whether `oid` is an interior BTree node. BTrees cannot handle a failure to load such a node."""
-        return is_interior_node(self._connection.cache.get(oid), self._connection.cache)
 
     def uninstall(self) -> None:
         self._connection.is_shared = False

@@ -149,20 +149,17 @@ class SnapshotManager:
         self.fairness.record_commit(tid, oids, committer)
         with self._lock:
             for each in self._listeners:
-                snapshot = each()
-                if snapshot is not None and snapshot is not committer:
+                if (snapshot := each()) is not None and snapshot is not committer:
                     snapshot.on_commit(tid, oids)
 
     # ---- IStorageWrapper: called by the storage ----------------------------------------------------------
 
-    def invalidate(self, tid: bytes, oids: Iterable[bytes]) -> None:
-        self.notify_commit(tid, oids)
+    invalidate = notify_commit
 
     def invalidateCache(self) -> None:  # noqa: N802
         with self._lock:
             for each in self._listeners:
-                snapshot = each()
-                if snapshot is not None:
+                if (snapshot := each()) is not None:
                     snapshot.on_unknown_changes()
 
     references = staticmethod(references)
@@ -240,6 +237,8 @@ class Snapshot:
 
     def release(self) -> None:
         """Release the snapshot's resources. It cannot be used afterwards."""
+        if self.features.has_native_mvcc:
+            self.storage.release()
 
 
 class _InvalidationSnapshot(Snapshot):
@@ -360,9 +359,6 @@ class _NativeMvccSnapshot(Snapshot):
         if self.features.has_prefetch:
             self.storage.prefetch(oids)
 
-    def release(self) -> None:
-        self.storage.release()
-
 
 class HistoricalSnapshot(Snapshot):
     """A snapshot that is fixed at an earlier transaction and never advances."""
@@ -390,10 +386,6 @@ class HistoricalSnapshot(Snapshot):
         finally:
             historical_read.reset(token)
         return found[0], found[1]
-
-    def release(self) -> None:
-        if self.features.has_native_mvcc:
-            self.storage.release()
 
 
 def current_serial(source: Any, oid: bytes) -> bytes:

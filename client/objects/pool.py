@@ -43,7 +43,7 @@ class ConnectionPool:
     def release(self, connection: Connection) -> None:
         with self._lock:
             if not (connection.is_historical or connection.keeps_objects):
-                insort(self._idle, connection, key=_count_loaded_objects)
+                insort(self._idle, connection, key=lambda each: each.cache.cache_non_ghost_count)
                 if len(self._idle) <= self._size:
                     return
                 connection = self._idle.pop(0)
@@ -73,7 +73,3 @@ class ConnectionPool:
         for each in connections:
             if not each.is_committing:
                 each.force_close()
-
-
-def _count_loaded_objects(connection: Connection) -> int:
-    return connection.cache.cache_non_ghost_count  # type: ignore[no-any-return]

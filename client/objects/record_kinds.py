@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftstorage.proto.records import RecordClass, may_have_attribute, record_class
 
@@ -30,18 +30,13 @@ def is_collection(obj: object) -> bool:
     return issubclass(type(obj), CollectionBase)
 
 
-def is_collection_state(state: Any) -> bool:
-    """Return whether a pickled state is a collection's. Use this only if the class is not available."""
-    return attributes_in(state).keys() >= COLLECTION_ATTRIBUTES
-
-
 def is_collection_record(record: bytes, classes: ClassResolver) -> bool:
     """Return whether a record holds a collection, even if its class cannot be imported."""
     if not may_have_attribute(record, "_trees"):  # avoids importing the classes of most records
         return False
     cls = resolve_class(record_class(record), classes)
     if cls is None or issubclass(cls, Broken):
-        return is_collection_state(read_placeholder_state(record))
+        return attributes_in(read_placeholder_state(record)).keys() >= COLLECTION_ATTRIBUTES
     return issubclass(cls, CollectionBase)
 
 

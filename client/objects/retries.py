@@ -49,17 +49,18 @@ class RetryPolicy:
         """
         self._failed_tries += 1
         is_busy = isinstance(error, StorageBusy)
-        first, limit = (
-            (FIRST_BUSY_DELAY_SECONDS, MAX_BUSY_DELAY_SECONDS)
-            if is_busy
-            else (FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS)
-        )
+        first = FIRST_BUSY_DELAY_SECONDS if is_busy else FIRST_DELAY_SECONDS
+        limit = MAX_BUSY_DELAY_SECONDS if is_busy else MAX_DELAY_SECONDS
         longest = min(first * 2.0 ** min(self._failed_tries - 1, 10), limit)
         delay = longest * (1 + random.random()) / 2 if is_busy else longest * random.random()
         if self._should_retry(error, now + delay):
             return delay
         times = "once" if self._failed_tries == 1 else f"{self._failed_tries} times"
-        error.add_note(f"the transaction was tried {times} in {now - self._started_at:.1f} s{self._advice(error)}")
+        note = f"the transaction was tried {times} in {now - self._started_at:.1f} s"
+        if self._failed_tries > 1 and isinstance(error, POSException.ConflictError):
+            note += ": too many other transactions are changing the same object"
+            note += ". Increase `timeout` or `tries` to retry longer"
+        error.add_note(note)
         return None
 
     def _should_retry(self, error: TransientError, retry_at: float) -> bool:
@@ -70,11 +71,3 @@ class RetryPolicy:
         if self._timeout is None or retry_at - self._started_at < self._timeout:
             return True
         return self._failed_tries < self._min_tries and isinstance(error, POSException.ConflictError)
-
-    def _advice(self, error: TransientError) -> str:
-        if self._failed_tries == 1 or not isinstance(error, POSException.ConflictError):
-            return ""
-        return (
-            ": too many other transactions are changing the same object. Increase `timeout` or `tries` to "
-            "retry longer"
-        )

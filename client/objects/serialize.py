@@ -171,19 +171,8 @@ class RecordWriter:
         pickled_items = self._dump(self._plain, class_pickle, items)
         puts = _memo_opcodes_after(pickled_items)
         oid = pickle.SHORT_BINBYTES + b"\x08" + next_leaf._p_oid + next(puts)
-        return b"".join(
-            (
-                pickled_items[:-1],
-                oid,
-                _MEMOIZED_CLASS,
-                pickle.TUPLE2,
-                next(puts),
-                pickle.BINPERSID,
-                pickle.TUPLE2,
-                next(puts),
-                b".",
-            )
-        )
+        reference = oid + _MEMOIZED_CLASS + pickle.TUPLE2 + next(puts) + pickle.BINPERSID
+        return b"".join((pickled_items[:-1], reference, pickle.TUPLE2, next(puts), pickle.STOP))
 
     def _persistent_id(self, part: object) -> Any:
         """Return the persistent id of a persistent object, or None for a value that is pickled inline."""

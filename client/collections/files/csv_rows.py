@@ -18,13 +18,6 @@ MAX_HEADER_ROW = 50
 _LINE = re.compile(r"[^\r\n]*\r?\n?")
 
 
-class Row(NamedTuple):
-    """The cells of a row, and the offset in the text at which the next row starts."""
-
-    cells: list[str]
-    end: int
-
-
 class Header(NamedTuple):
     """The header's row number as a spreadsheet counts, its offsets in the text, and the file's delimiter."""
 
@@ -44,14 +37,14 @@ def find_header(text: str, delimiters: str, is_known: Callable[[str], bool]) -> 
         line = next(_LINE.finditer(text, start))
         ends = {}
         for delimiter in delimiters:
-            row = _read_row(text, start, delimiter, is_padded=True) or Row(line[0].split(delimiter), line.end())
-            ends[delimiter] = row.end
-            cells = set(map(str.strip, row.cells)) - {""}
+            row, end = _read_row(text, start, delimiter, is_padded=True) or (line[0].split(delimiter), line.end())
+            ends[delimiter] = end
+            cells = set(map(str.strip, row)) - {""}
             known = sum(map(is_known, cells))
             if known == len(cells) > 1:
-                return Header(number, start, row.end, delimiter)
+                return Header(number, start, end, delimiter)
             if known > best:
-                best, found = known, Header(number, start, row.end, delimiter)
+                best, found = known, Header(number, start, end, delimiter)
         start = ends[found.delimiter] if found else max(ends.values())
     return found
 
@@ -66,8 +59,8 @@ def split_rows(text: str, header: Header, *, is_padded: bool) -> Iterator[tuple[
         if repeated := marked_header.match(text, start):
             start = repeated.end()
         elif row := _read_row(text, start, header.delimiter, is_padded=is_padded):
-            yield number, row.cells
-            start = row.end
+            cells, start = row
+            yield number, cells
         else:
             raise InvalidFile(
                 f"row {number}: a quoted cell does not end properly. Put the whole cell in double quotes, and "
@@ -76,15 +69,15 @@ def split_rows(text: str, header: Header, *, is_padded: bool) -> Iterator[tuple[
         number += 1
 
 
-def _read_row(text: str, start: int, delimiter: str, *, is_padded: bool) -> Row | None:
-    """Return the row at offset `start`, or None if its quoting is invalid."""
+def _read_row(text: str, start: int, delimiter: str, *, is_padded: bool) -> tuple[list[str], int] | None:
+    """Return the cells of the row at offset `start` and the next row's offset, or None after invalid quoting."""
     pattern, cells = _cell_pattern(delimiter, is_padded), []
     while cell := pattern.match(text, start):
         quoted, plain, terminator = cell.groups()
         cells.append(plain if quoted is None else quoted.replace('""', '"'))
         start = cell.end()
         if terminator != delimiter:
-            return Row(cells, start)
+            return cells, start
     return None
 
 

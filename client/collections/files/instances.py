@@ -119,7 +119,8 @@ def _conform(value: Any, held: Any, format_value: Formatter = lambda value: None
     if isinstance(value, Mapping) and isinstance(held, MutableMapping):
         own = dict(held.items())
         first = next(iter(own.values()), None)
-        names = {_to_json_key(text): key for key in own if (text := format_value(key))}
+        texts = {text: key for key in own if (text := format_value(key))}
+        names = {json.loads(text) if text.startswith('"') else text: key for text, key in texts.items()}
         equal_keys = {(type(key), key): key for key in own}
         pairs = {}
         for name, each in value.items():
@@ -174,10 +175,6 @@ def _match_items(value: Any, held: Any, format_value: Formatter) -> list[Any]:
         own[position] if position is not None else unused.popleft() if unused else _empty_like(first, each)
         for position, each in zip(matches, value, strict=True)
     ]
-
-
-def _to_json_key(text: str) -> str:
-    return str(json.loads(text)) if text.startswith('"') else text
 
 
 def _has_items(value: Any) -> bool:
