@@ -87,6 +87,8 @@ class Field:
             for referred in references_in(item) if type(item) not in SCALAR_TYPES else ():
                 if referred._p_oid is None:  # A new object needs an oid to be sorted by, as it does in an index.
                     self._scope.jar.add(referred)
+                if self._scope.has_links:
+                    self._scope.require_distinct_ids(self.name, referred)
             try:
                 key = sort_key(item)
             except TypeError as error:

@@ -17,6 +17,7 @@ from BTrees.OOBTree import OOTreeSet
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, StillReferred, at_least, each, nocase, not_, one_of
 
 from tests.unit.client.collections.invoices import Thing
@@ -212,3 +213,25 @@ def test_a_reference_is_protected_or_refused(connection, index, shape):
         with pytest.raises(TypeError):
             things.add(Thing(v=value))
     connection.abort()
+
+
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: [each], lambda each: (each,)])
+def test_a_scan_does_not_confuse_objects_of_two_databases(wrap):
+    with (
+        open_database("memory:") as db,
+        open_database("memory:", database_name="other", databases=db.databases),
+        db.transaction() as connection,
+    ):
+        jars = connection, connection.get_connection("other")
+        for jar in jars:
+            jar.root.targets = Collection(Thing)
+        own, foreign, other = (jar.root.targets.add(Thing()) for jar in (*jars, jars[1]))
+        assert own._p_oid == foreign._p_oid
+        things = connection.root.things = Collection(Thing)
+        things.update(Thing(n=n, v=wrap(value)) for n, value in enumerate((own, foreign, other), 1))
+        low, high = (wrap(value) if type(wrap(value)) is tuple else value for value in (own, other))
+        assert numbers(things.find(v=high)) == [3]
+        for query in ("equal", "not", "one of", "groups"):
+            assert run_query(QUERIES[query], things, low, high) == "!"
+        with pytest.raises(TypeError, match="two databases"):
+            things.find(v=one_of(connection.root.targets.find())).count()
