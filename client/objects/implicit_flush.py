@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
+from itertools import islice
 from typing import Any
 from uuid import UUID
 
@@ -23,9 +24,11 @@ from persistent.mapping import PersistentMapping
 from .btrees import find_inline_leaf
 from .record_kinds import is_index_node
 
-#: A flush of up to this number of unfinished objects unloads none of them. As many of the latest changed objects
-#: stay marked as changed, because a write to the `__dict__` of an unloaded object would be lost.
+#: A flush of up to this number of unfinished objects unloads none of them.
 MAX_KEPT_OBJECTS = 100
+#: This number of the latest changed objects stay marked as changed, because a loop may yet write to their
+#: `__dict__`, which neither loads nor marks an object.
+MAX_LATEST_OBJECTS = 10
 _SCALAR_TYPES = frozenset({str, bytes, int, float, bool, type(None), type, Decimal, UUID, PickleCache})
 #: Like scalars, values of these types cannot change, or they report their own changes.
 _TRACKED_TYPES = (Persistent, type, date, time, timedelta, tzinfo, Enum)
@@ -55,9 +58,15 @@ class UnfinishedObjects:
             if (obj := self._connection.cache.get(self.loaded.pop())) is not None and obj._p_changed is False:
                 obj._p_changed = True
 
-    def shrink_cache(self, flushed: list[Any]) -> None:
+    def find_latest(self) -> list[Any]:
+        """Return the objects that the application has changed or added last, before a flush."""
+        new, latest = self._connection.new_objects, reversed(self._connection.registered)
+        changed = (obj for obj in latest if (obj._p_changed or obj._p_oid in new) and not is_index_node(obj))
+        return list(islice(changed, MAX_LATEST_OBJECTS))[::-1]
+
+    def shrink_cache(self, latest: list[Any]) -> None:
         """Unload what cannot lose a change, after a flush. The other unfinished objects are marked as changed."""
-        for obj in [each for each in flushed if not is_index_node(each)][-MAX_KEPT_OBJECTS:]:
+        for obj in latest:
             if obj._p_changed is False:
                 obj._p_changed = True
         cache, oids = self._connection.cache, self.loaded if len(self.loaded) > MAX_KEPT_OBJECTS else []

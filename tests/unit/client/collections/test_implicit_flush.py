@@ -148,5 +148,5 @@ def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch
         thing.lines.append(first.n)
         peak = max(peak, connection.cache.cache_non_ghost_count + len(connection.new_objects))
     connection.transaction_manager.commit()
-    assert peak < 600
+    assert peak < 400
     assert all(thing.lines == [0] for thing in things)

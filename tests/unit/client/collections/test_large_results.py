@@ -19,7 +19,6 @@ from raftstorage.client.collections import (
     nocase,
     unloading,
 )
-from raftstorage.client.objects import implicit_flush
 
 from tests.unit.client.collections.invoices import Thing
 
@@ -34,7 +33,6 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(deletion, "FLUSH_INTERVAL_MEMBERS", 10)
     monkeypatch.setattr(deletion, "SORTED_RUN_ENTRIES", 70)
     monkeypatch.setattr(deletion, "CHUNK_ENTRIES", 8)
-    monkeypatch.setattr(implicit_flush, "MAX_KEPT_OBJECTS", 10)
 
 
 @pytest.fixture
