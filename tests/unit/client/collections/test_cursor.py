@@ -107,7 +107,7 @@ def test_a_failure_to_read_the_rest_is_raised_by_the_loop(connection, monkeypatc
 
     loop = iter(connection.root["books"].find(price=at_least(0)))
     next(loop).price = 5
-    monkeypatch.setattr(scan, "_locate", fail)
+    monkeypatch.setattr(scan, "locate_leaf", fail)
     connection.savepoint()
     with pytest.raises(OSError, match="mock failure"):
         list(loop)
