@@ -349,6 +349,7 @@ class BackupSource(Source):
     def __init__(self, store: Store) -> None:
         self._store = store
         self._archive: Archive | None = None
+        self._periods: tuple[object, Periods] = None, ()  # a manifest, and the periods of its backup
 
     def _open_archive(self) -> Archive:
         if self._archive is None:
@@ -419,7 +420,10 @@ class BackupSource(Source):
         return bool(self._open_archive().manifest.keeps_garbage)
 
     def read_periods(self) -> Periods:
-        return self._open_archive().manifest.wrong_periods
+        archive = self._open_archive()
+        if self._periods[0] != archive.manifest:  # finding the periods lists the backup's segments
+            self._periods = archive.manifest, archive.list_wrong_periods()
+        return self._periods[1]
 
     def _next_part(self, last: bytes) -> SegmentInfo:
         """Return the segment to read after `last`. If several overlap, prefer full history, then small size."""

@@ -301,7 +301,9 @@ def test_commands_delete_nothing_after_a_running_node_has_seen_its_clock_step(
     assert read_backup(site, site.tid.hex()) == read_value(site.address, site.tid) == 2
 
 
-@pytest.mark.parametrize("path", ["BackupStorage", "restore", "restore --all", "a restored copy"])
+@pytest.mark.parametrize(
+    "path", ["BackupStorage", "restore", "restore --all", "a restored copy", "a secondary site"]
+)
 @pytest.mark.parametrize("built", ["was ahead, and older software recorded nothing"], indirect=True)
 def test_the_store_exposes_an_unrecorded_period(site: Site, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     SimulatedTime(monkeypatch, START).set(site.now + DAY)
