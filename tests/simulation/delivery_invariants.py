@@ -30,7 +30,7 @@ class DeliveryMonitor:
         self._is_timing = False
         self._applied: list[bytes] = []
         self._subscribe, self._append, self._publish = log.subscribe, log.append, log.publish
-        log.subscribe, log.append, log.publish = self.subscribe, self.append, self.publish  # type: ignore[method-assign, assignment]
+        log.subscribe, log.append, log.publish = self.subscribe, self.append, self.publish  # type: ignore[method-assign]
 
     def subscribe(self, session: ClientSession) -> None:
         put = session._put

@@ -124,8 +124,9 @@ class Tenant:
             raise Violation("a read was rejected because of a pack that never happened")
         visible = {each.tid for each in replay.visible_transactions()}
         for event in self.history.events:
-            is_unproven = isinstance(event, RolledBack) and not event.is_proven
-            if is_unproven and (event.seen in visible or event.seen >= replay.pack.tid):
+            if not isinstance(event, RolledBack) or event.is_proven:
+                continue
+            if event.seen in visible or event.seen >= replay.pack.tid:
                 raise Violation(f"client {event.client} discards {event.seen.hex()}, which no pack has removed")
         check_all(
             select(self.history, replay.truth),

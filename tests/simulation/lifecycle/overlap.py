@@ -60,7 +60,10 @@ class OverlappedCopy:
             iterator=lambda: storage.iterator(next_tid(engine.last_tid)),
             openCommittedBlobFile=storage.openCommittedBlobFile,
         )
-        is_last = lambda: engine.last_tid == source.engine(self._name).last_tid  # noqa: E731
+
+        def is_last() -> bool:
+            return engine.last_tid == source.engine(self._name).last_tid
+
         self.target.storage(self._name).copyTransactionsFrom(rest, progress=lambda *_: self._overlap(is_last()))
 
     def restore_from(self, sources: Sequence[RestorePoint]) -> None:
@@ -143,7 +146,7 @@ class OverlappedCopy:
         saved = self._rng.choice(self._back_up().resolve(None))
         if points := self._models[saved.name].list_points(saved.archive):
             site, source = self._start_site(), saved._replace(point=self._rng.choice(points))
-            restore_database(source, site.cluster(saved.name), lambda _: nullcontext(None))
+            restore_database(source, site.cluster(saved.name), lambda _: nullcontext(lambda *_: None))
             self._models[saved.name].check_engine("a listed point", site.engine(saved.name), with_history=True)
             site.stop()
         for name, model in self._models.items():
