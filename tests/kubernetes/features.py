@@ -59,7 +59,8 @@ def check_databases(objects: Release) -> None:
         many.sh(f"kubectl create job {job} --from=cronjob/many-raftstorage-{job}")
         log = many.job_log(job)
         assert expected in log and "blog" in log, log
-    assert many.run_pod(many.application_pod(TENANT.replace("objects", "many"), "shop-tls")) == "shop\n"
+    log = many.run_pod(many.application_pod(TENANT.replace("objects", "many"), "shop-tls"))
+    assert "shop" in log.splitlines(), log  # the log also has the client's warning
     default = json.loads(many.raftstorage("status --json"))["nodes"][0]["last_tid"]
     assert not re.search("[1-9a-f]", default), "the default database must still be empty"
 

@@ -112,8 +112,9 @@ class Release:
             return phase if phase in ("Succeeded", "Failed") else ""
 
         phase = eventually(final_phase, f"pod {name} to finish")
+        state = self.sh(f"kubectl get pod {name} -o jsonpath='{{.status.containerStatuses[0].state}}'")
         log = self.sh(f"kubectl logs {name}; kubectl delete pod {name}")
-        assert phase == "Succeeded", log
+        assert phase == "Succeeded", f"{log}{state}"
         return log
 
     def job_result(self, name: str) -> str:
