@@ -178,7 +178,7 @@ class ActiveTransaction:
         if self._undo_bases and serial and (base := self._undo_bases.get(oid)) and serial > base:
             self.storage.cluster.metrics.count_conflict("write")
             raise POSException.ConflictError(oid=oid, serials=(serial, base))
-        if may_be_indexed(data) and not hasattr(self.transaction, "maintains_indexes"):
+        if isinstance(data, bytes) and may_be_indexed(data) and not hasattr(self.transaction, "maintains_indexes"):
             _warn_of_unindexed_write(self.storage.getName())
         self._put(Record(oid, serial or Z64, data))
 
