@@ -420,6 +420,8 @@ class Connection:
 
     def _load_state(self, obj: Persistent) -> None:
         oid = obj._p_oid
+        if oid in self.unfinished.oids:
+            self.unfinished.check_ghost(obj)
         if self.strict_checker is not None:
             self.strict_checker.require_usable(obj)
         if self.transaction_manager is None:

@@ -1,8 +1,9 @@
 """Makes a flush that the application has not asked for, such as a large transaction's query, lose no change.
 
-Until a changed object is stored, the application may change its plain lists without marking it again. An implicit
-flush therefore leaves such an object *unfinished*: it is stored again if it is still loaded, or was loaded again,
-at the next flush. It is unloaded only if nothing else refers to its plain values.
+Until a changed object is stored, the application may change its plain lists and its `__dict__` without marking it
+again. An implicit flush therefore leaves such an object *unfinished*: it is stored again if it is still loaded, or
+was loaded again, at the next flush. It is unloaded only if nothing else refers to its plain values. A later write
+to the `__dict__` of the unloaded object cannot be stored, and raises an error.
 """
 
 from __future__ import annotations
@@ -41,13 +42,17 @@ class UnfinishedObjects:
         self.oids: set[bytes] = set()
         self.loaded: list[bytes] = []  # the `oids` that may be loaded without being marked as changed
         self.allowance = 0  # the number of changes that do not count towards the next flush
+        self.tracks_dicts = True  # false while objects change without the application, as in a deletion
         self._connection = connection
         self._stored_again = 0
         self._unloaded: list[bytes] = []
+        self._ghosts: dict[bytes, Any] = {}  # the unfinished objects that were unloaded
+        self._refusal = ""
         self._kept: set[bytes] = set()  # unchanged objects with plain values, which may yet be marked as changed
 
     def record_store(self, obj: Any) -> None:
-        if _find_plain_values(obj):
+        has_dict = self.tracks_dicts and hasattr(obj, "__dict__") and not is_index_node(obj)
+        if has_dict or obj._p_oid in self.oids or _find_plain_values(obj):
             self._stored_again += obj._p_oid in self.oids
             self.oids.add(obj._p_oid)
             self.loaded.append(obj._p_oid)
@@ -57,6 +62,24 @@ class UnfinishedObjects:
         while self.loaded:
             if (obj := self._connection.cache.get(self.loaded.pop())) is not None and obj._p_changed is False:
                 obj._p_changed = True
+
+    def finish(self) -> None:
+        """Forget the unfinished objects, at a commit or at the application's savepoint."""
+        for oid, obj in self._ghosts.items():
+            if oid in self.oids and obj._p_changed is None:
+                self.check_ghost(obj)
+        if self._refusal:  # the application has caught the error, and the failed load has discarded the write
+            raise ValueError(self._refusal)
+        self.oids, self._ghosts = set(), {}
+
+    def check_ghost(self, obj: Any) -> None:
+        """Raise ValueError if the application has written to the `__dict__` of an unloaded object."""
+        if obj._p_oid in self._ghosts and (written := getattr(obj, "__dict__", None)):
+            self._refusal = (
+                f"cannot store the write of {min(written)!r} to the __dict__ of a {type(obj).__name__}: a query "
+                "has unloaded the object. Use setattr(), or call _p_activate() before the write"
+            )
+            raise ValueError(self._refusal)
 
     def find_latest(self) -> list[Any]:
         """Return the objects that the application has changed or added last, before a flush."""
@@ -74,6 +97,7 @@ class UnfinishedObjects:
         for obj in map(cache.get, oids):
             if obj is not None and not _has_shared_value(obj):
                 obj._p_deactivate()
+                self._ghosts[obj._p_oid] = obj
         self.mark_changed()
         self.allowance = 2 * len(self._connection.registered) + min(2 * self._stored_again, cache.cache_size)
         self._stored_again = 0

@@ -2,6 +2,7 @@
 
 import io
 from collections import namedtuple
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from datetime import UTC
 
@@ -136,6 +137,30 @@ def test_an_import_stores_its_writes_to_the_dict_of_a_new_member(connection, mon
     connection.transaction_manager.commit()
     connection.cache.minimize()
     assert [thing.count for thing in things] == [1] * 200
+
+
+@pytest.mark.parametrize("is_read_again", [False, True])
+@pytest.mark.parametrize("preparation", ["none", "_p_activate"])
+@pytest.mark.parametrize("size", [30, 200])
+def test_a_write_to_the_dict_of_an_earlier_member_is_stored_or_refused(
+    connection, monkeypatch, size, preparation, is_read_again
+):
+    monkeypatch.setattr(index_update, "MAX_UNFLUSHED_CHANGES", 20)
+    things = connection.root.things
+    members = [things.add(Thing(n=n)) for n in range(size)]
+    things.find(n=-1).count()
+    if preparation == "_p_activate":
+        members[0]._p_activate()
+    vars(members[0]).update(count=1)
+    is_refused = size == 200 and preparation == "none"
+    if is_read_again:
+        with suppress(ValueError):
+            assert members[0].count == 1
+    with pytest.raises(ValueError, match="a query has unloaded") if is_refused else nullcontext():
+        connection.transaction_manager.commit()
+    connection.transaction_manager.abort()
+    connection.cache.minimize()
+    assert len(things) == 0 if is_refused else things[0].count == 1
 
 
 def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch):
