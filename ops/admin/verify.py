@@ -208,7 +208,8 @@ def _probe(node: NodeResult, access: CommandAccess) -> str:
             stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
             stub.Identify(pb.IdentifyRequest(), timeout=UNREACHABLE_SECONDS)
     except grpc.RpcError as error:
-        return error_status(error, node.address, access).error
+        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # an embedded node responds with this code
+            return error_status(error, node.address, access).error
     return ""
 
 
