@@ -154,8 +154,8 @@ def test_a_copy_waits_until_a_new_cluster_supports_parts(
     )
 
     def reaches(level: int) -> bool:
-        limits.level = level
-        return True
+        limits.level = cluster.level  # the mock cluster implements the requests of no higher level
+        return bool(limits.level >= level)
 
     monkeypatch.setattr(storage.cluster, "supports_level", reaches)
     source = MappingStorage()
