@@ -158,7 +158,8 @@ def run_commands(host: Host) -> set[str]:
         if (name := database.name) in TENANTS:
             tid, target = database.last_tid.hex(), f"--database {nodes}/{name} --timeout 2"
             words = ("log", "show 0x0", f"show {tid}", f"undo {tid} --dry-run", "promote", "keep-garbage")
-            lines += [f"{each} {target}" for each in (*words, "unsubscribe report", f"export {name}.fs")]
+            words += ("unsubscribe report", "end-copy", f"export {name}.fs")
+            lines += [f"{each} {target}" for each in words]
     lines.append(f"import writable.fs --to {nodes}/1")
     ran |= {host.run(line, succeeds=False) for line in lines}
     return ran | {host.run("restore all --storage neighbour --dir restored", succeeds=True)}
