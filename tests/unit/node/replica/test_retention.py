@@ -26,7 +26,7 @@ GIB = 1 << 30
 
 
 def peer(match: int, state: ProgressState, silent: int = 0, *, is_active: bool = True) -> PeerProgress:
-    return PeerProgress(match + 1, match, state, silent, is_active)
+    return PeerProgress(match + 1, match, state, silent_ticks=silent, has_responded=is_active)
 
 
 @pytest.mark.parametrize(
