@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import subprocess
+import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -20,6 +22,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster, free_ports
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob
@@ -98,6 +102,14 @@ def queries() -> dict[str, str]:
 
 
 @pytest.fixture
+def cluster(start_cluster: Callable[..., LocalCluster], tmp_path: Path) -> LocalCluster:
+    """A cluster that runs an upkeep job, and has a database with a quota."""
+    cluster = start_cluster(backup=str(tmp_path / "backup"))
+    Catalog(cluster.addresses).create(["secondary"], quota=1 << 20)
+    return cluster
+
+
+@pytest.fixture
 def seen(cluster: LocalCluster, tmp_path: Path) -> Iterator[tuple[ClientStorage, CollectorRegistry, Prometheus]]:
     registry = CollectorRegistry()
     server, thread = start_http_server(0, "127.0.0.1", registry)
@@ -136,6 +148,7 @@ def work(db: ZODB.DB, number: int) -> None:
 def test_every_dashboard_query_returns_data(
     cluster: LocalCluster,
     seen: tuple[ClientStorage, CollectorRegistry, Prometheus],
+    open_storage: Callable[..., ClientStorage],
     raw: Callable[..., Any],
     wait_for: Callable[..., Any],
 ) -> None:
@@ -146,9 +159,15 @@ def test_every_dashboard_query_returns_data(
     rounds = iter(range(10**6))
 
     leader = raw(cluster.address(cluster.leader(60)))
+    (backup,) = wait_for(lambda: admin.list_subscriptions(storage.cluster), "the backup job to subscribe")
+    admin.report_test_restore(storage.cluster, backup.name, seconds=1.0)
+    # The test sends the requests of a replicator.
+    secondary = open_storage(f"{cluster.addresses}/secondary").cluster
+    admin.set_site_role(secondary, pb.Stand(follow=pb.Follow(following=os.urandom(16), site=cluster.addresses)))
 
     def nothing_missing() -> bool:
         leader.ask(finish=pb.Finish(transaction_id=b"nobody's" * 2))  # generates a refused request
+        admin.set_site_role(secondary, pb.Stand(reached=pb.Reached(complete=int(time.time() * 1000))))
         work(db, next(rounds))
         for name, query in list(missing.items()):
             if prometheus.has(query):
