@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import unittest
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -11,7 +12,10 @@ import pytest
 import ZODB.tests.util
 from BTrees.tests import testConflict
 from raftstorage.client import ClientStorage
+from raftstorage.client.storage.gaps import end_copy
 from ZODB.FileStorage import FileStorage
+from ZODB.POSException import StorageError
+from ZODB.serialize import referencesf
 from ZODB.tests import (
     BasicStorage,
     ConflictResolution,
@@ -218,6 +222,16 @@ class Recovery(RecoveryStorage.RecoveryStorage):
         super().setUp()
         self._dst = self._storage
         self._storage = FileStorage("Source.fs")
+        if hasattr(self._dst, "base"):
+            self._dst.copyTransactionsFrom = self._copy_through_wrapper
+
+    def _copy_through_wrapper(self, source: Any) -> None:
+        """A wrapper copies with two-phase commits, so collection is refused until `raftstorage end-copy`."""
+        wrapper = self._dst
+        type(wrapper).copyTransactionsFrom(wrapper, source)
+        with pytest.raises(StorageError, match="import or restore has not finished"):
+            wrapper.pack(time.time(), referencesf)
+        end_copy(wrapper.base.cluster, wrapper.lastTransaction())
 
     def tearDown(self) -> None:
         self._dst.close()
