@@ -62,8 +62,10 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        {{- /* Without this annotation, the local /tmp volume stops the cluster autoscaler from removing the machine. */}}
-        {{- $local := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "tmp" }}
+        {{- /* Without this annotation, an emptyDir volume stops the cluster autoscaler from removing the machine. */}}
+        {{- $scratch := list "tmp" }}
+        {{- range .Values.extraVolumes }}{{ if hasKey . "emptyDir" }}{{ $scratch = append $scratch .name }}{{ end }}{{ end }}
+        {{- $local := dict "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" (join "," $scratch) }}
         {{- merge dict (.Values.podAnnotations | default dict) $local | toYaml | nindent 8 }}
     spec:
       automountServiceAccountToken: false
