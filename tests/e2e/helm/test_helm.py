@@ -404,9 +404,12 @@ def test_hook_jobs_remove_surplus_members(helm: str) -> None:
 
 def test_every_revision_has_a_rollback_job(rendered: tuple[list[str], Manifests]) -> None:
     sets, manifests = rendered
-    jobs = {name.rpartition("-")[2] for kind, name in manifests if kind == "Job"}
+    names = [re.sub(r"(?<=-restore)-[0-9a-f]{8}$", "", name) for kind, name in manifests if kind == "Job"]
+    jobs = {name.rpartition("-")[2] for name in names}
     shrinks = {"shrink"} if any("shrinkFrom" in each for each in sets) else set()
     creates = {"databases"} if any(each.startswith("databases=") for each in sets) else set()
+    if any(each.startswith("restore.from=") for each in sets):
+        creates = {"restore"}  # that Job also creates the databases
     assert jobs == shrinks | creates | {"rollback"}
 
 
@@ -484,12 +487,19 @@ def test_nodes_and_jobs_mount_the_configured_secrets(rendered: tuple[list[str], 
     readers = issued.get(f"{name}-reader") or given.get("tls.readerSecretName", operators)
     for (kind, workload), made in pods_of(manifests).items():
         pod = made["spec"]
+        if workload.startswith(f"{name}-restore"):  # its first container restores, and the others only need TLS
+            first, *others = *pod.get("initContainers", []), *pod["containers"]
+            assert all(mounted(pod | {"containers": [each]}) == {"/tls": operators} for each in others)
+            pod = pod | {"containers": [first]}
         node = kind == "StatefulSet"
         secrets = {
             "/tls": own if node else readers if "-backup" in workload else operators,
             "/tokens": given.get("tls.tokensSecretName") if node else None,
             "/store": given.get("blobStore.filesSecretName") if node or workload.endswith("-offloader") else None,
         }
+        for job in ("backup", "restore"):
+            if workload.startswith(f"{name}-{job}"):
+                secrets["/encryption"] = given.get(f"{job}.encryptionSecretName")
         assert mounted(pod) == {path: secret for path, secret in secrets.items() if secret}
         arguments = pod["containers"][0]["args"]
         assert ("--tls=/tls" in arguments) == (node and bool(own))
