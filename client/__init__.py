@@ -65,7 +65,7 @@ if TYPE_CHECKING:
         open_async,
     )
     from .storage import ClientStorage
-    from .storage.prefetch import prefetch
+    from .storage.read.prefetch import prefetch
     from .wsgi import ReservationMiddleware
 
 __version__ = SOFTWARE_VERSION
@@ -137,7 +137,7 @@ def __getattr__(name: str) -> Any:
         "ClientStorage": ".storage",
         "MemoryStorage": ".memory",
         "ReservationMiddleware": ".wsgi",
-        "prefetch": ".storage.prefetch",
+        "prefetch": ".storage.read.prefetch",
         **dict.fromkeys(("StepFailed", "StepState", "Steps", "migrate", "step_states"), ".migrations"),
     }.get(name, ".objects")
     return getattr(import_module(module, __name__), name)

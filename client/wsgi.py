@@ -12,7 +12,7 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from raftstorage.proto.util.threads import shared_lock
 
 from .cluster import Cluster
-from .storage.reservations import Attempt, Objects, observe_request
+from .storage.commit.reservations import Attempt, Objects, observe_request
 
 #: A kind of request reserves for this long after one of its requests has conflicted or queued.
 CONTENTION_SECONDS = 10.0

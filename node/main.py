@@ -39,8 +39,8 @@ from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import WalError
 from raftstorage.proto.auth import TokenError
-from raftstorage.proto.node_flags import NodeFlags, node_command
-from raftstorage.proto.node_settings import SettingsError, apply_settings, expand_units
+from raftstorage.proto.settings.node_flags import NodeFlags, node_command
+from raftstorage.proto.settings.node_settings import SettingsError, apply_settings, expand_units
 from raftstorage.proto.transport.tls import TlsError
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory

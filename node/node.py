@@ -51,15 +51,15 @@ from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
 from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint, snapshot_activator
 from raftstorage.node.rpc.server import PortInUse, ServerCall
 from raftstorage.node.rpc.tls import SECURITY, Security
-from raftstorage.node.service.admin import AdminService, StatusSources
-from raftstorage.node.service.cluster_monitor import REQUEST as WATCHED
-from raftstorage.node.service.cluster_monitor import ClusterMonitor
+from raftstorage.node.service.admin.cluster_monitor import REQUEST as WATCHED
+from raftstorage.node.service.admin.cluster_monitor import ClusterMonitor
+from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.service.handshake import ReadShare
+from raftstorage.node.service.reads.warm_list import WarmListFiles
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.server import GrpcServer
 from raftstorage.node.service.storage import SessionLimits, StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
-from raftstorage.node.service.warm_list import WarmListFiles
 from raftstorage.node.snapshots import ServeOptions, SnapshotFetcher, SnapshotStore
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
 from raftstorage.node.upkeep.options import UpkeepOptions

@@ -13,7 +13,7 @@ import runpy
 import signal
 import sys
 
-from raftstorage.proto.upkeep import PARENT_VARIABLE as PARENT_VARIABLE
+from raftstorage.proto.settings.upkeep import PARENT_VARIABLE as PARENT_VARIABLE
 
 _PR_SET_PDEATHSIG = 1
 

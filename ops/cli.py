@@ -28,7 +28,7 @@ def _load_command(name: str) -> Any:
     """Import a subcommand and build its Click command. Raises KeyError if there is no such subcommand."""
     module, _, attribute = COMMANDS[name].target.partition(":")
     target = getattr(importlib.import_module(f"raftstorage.ops.commands.{module}"), attribute)
-    from raftstorage.ops.database import DatabaseCommand
+    from raftstorage.ops.arguments.database import DatabaseCommand
 
     parent = typer.Typer(rich_markup_mode=None)
     if not isinstance(target, typer.Typer):

@@ -7,8 +7,8 @@ import time
 from typing import Any
 
 from raftstorage.ops.demo_objects import Car, Screw, Wheel
-from raftstorage.ops.errors import CommandError, require_node
 from raftstorage.ops.local import LocalCluster
+from raftstorage.ops.output.errors import CommandError, require_node
 from rich.console import Console
 
 

@@ -29,10 +29,10 @@ from typing import IO, TYPE_CHECKING, Protocol, Self, overload
 from raftstorage.node.diagnostics.status import has_quorum, leader_of
 from raftstorage.ops.admin.status import StatusClient
 from raftstorage.ops.child import PARENT_VARIABLE
-from raftstorage.ops.errors import ClusterError as ClusterError
-from raftstorage.ops.errors import require_cryptography
+from raftstorage.ops.output.errors import ClusterError as ClusterError
+from raftstorage.ops.output.errors import require_cryptography
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.node_settings import variable_name
+from raftstorage.proto.settings.node_settings import variable_name
 from raftstorage.proto.transport.channels import CommandAccess
 from raftstorage.proto.transport.tls import client_access
 from raftstorage.proto.util.text import format_count

@@ -6,8 +6,7 @@ import os
 import time
 from math import inf
 
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS
-from raftstorage.proto.upkeep import (
+from raftstorage.proto.settings.upkeep import (
     ERROR_REPORT,
     MAX_REPORT_CHARS,
     MAX_TIME_RATE,
@@ -16,6 +15,7 @@ from raftstorage.proto.upkeep import (
     REPORT_VARIABLE,
     TRUSTED_TIME_VARIABLE,
 )
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS
 from raftstorage.proto.util.text import sanitize_text
 
 #: Minimum time between two progress reports.
@@ -23,7 +23,7 @@ PROGRESS_INTERVAL_SECONDS = 1.0
 
 
 class _Reporter:
-    """Writes the reports that `proto.upkeep` defines. Without a node, it does nothing. Thread-safe."""
+    """Writes the reports that `proto.settings.upkeep` defines. Without a node, it does nothing. Thread-safe."""
 
     def __init__(self) -> None:
         self._descriptor = os.environ.pop(REPORT_VARIABLE, "")  # child processes do not inherit the pipe

@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
-from raftstorage.proto.backup_key import BackupKey
+from raftstorage.proto.settings.backup_key import BackupKey
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE, Writer
 
 from . import age

@@ -6,7 +6,7 @@ import os
 import secrets
 from pathlib import Path
 
-from raftstorage.proto.backup_key import IDENTITY_BYTES, BackupKey, format_key, load_key
+from raftstorage.proto.settings.backup_key import IDENTITY_BYTES, BackupKey, format_key, load_key
 from raftstorage.proto.util.files import sync, sync_directory
 
 from .stores import BackupError, Store

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftstorage.proto.backup_key import BackupKey
+from raftstorage.proto.settings.backup_key import BackupKey
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.stores.locations import parse_location
 from raftstorage.proto.util.extras import missing_extra_message

@@ -61,11 +61,11 @@ from .addresses import FallbackName, check_embedded_name, parse_location
 from .blob_pipe import Pipe
 from .catch_up import DEFERRAL_PAUSE_SECONDS
 from .direct import DIRECT_CALLS, DirectStreamPool
-from .embedded_node import LEAVE, EmbeddedDirectory, embedded_directory
-from .embedded_transport import LocalReplicas
+from .embedded.local_node import LocalNode
+from .embedded.node import LEAVE, EmbeddedDirectory, embedded_directory
+from .embedded.transport import LocalReplicas
 from .invalidations import InvalidationQueue
 from .latest_tid import LATEST_TID_WAIT_SECONDS, QUERY_TIMEOUT_SECONDS, LatestTidQuery
-from .local_node import LocalNode
 from .loop import CallbackResult, LoopRef, Result, Waiter, await_in_loop, in_loop_thread, run_in_loop, shared_loop
 from .metrics import Metrics
 from .replicas import Environment, Replicas

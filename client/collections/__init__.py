@@ -1,14 +1,14 @@
 """Indexed collections of persistent objects, and queries over them. The database maintains the indexes."""
 
-from .aggregates import Groups
 from .collection import Collection
-from .conditions import above, at_least, at_most, below, between, not_, one_of, starts_with
 from .declared import auto, each, nocase
 from .errors import InvalidCursor, InvalidFile, NotUnique, StillReferred
 from .files.csv_files import dump_csv, load_csv
 from .files.jsonl import dump_jsonl, load_jsonl
-from .pages import Page
-from .query import Query
+from .query.aggregates import Groups
+from .query.conditions import above, at_least, at_most, below, between, not_, one_of, starts_with
+from .query.pages import Page
+from .query.query import Query
 
 __all__ = [
     "Collection",

@@ -9,7 +9,7 @@ from types import MemberDescriptorType
 from typing import Any
 
 from persistent import Persistent
-from raftstorage.client.objects.index_state import INDEXED, entries_of, state_of
+from raftstorage.client.objects.records.index_state import INDEXED, entries_of, state_of
 
 from ..zodb import Broken
 from .declared import AnyIndex, is_computed, is_same_entry

@@ -16,9 +16,8 @@ from typing import Any, NamedTuple
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.index_state import TEXT_INDEX, entries_of, state_of
+from raftstorage.client.objects.records.index_state import TEXT_INDEX, entries_of, state_of
 
-from .collation import readable_text
 from .sort_keys import (
     COMPOSITE,
     NONE,
@@ -31,6 +30,7 @@ from .sort_keys import (
     search_key,
     sort_key,
 )
+from .text.collation import readable_text
 
 SORTED, UNIQUE, REQUIRED, EACH, TEXTS = "sorted", "unique", "key", "each", "text"
 #: Value types that cannot refer to other objects.

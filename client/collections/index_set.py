@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from raftstorage.client.objects.index_state import IndexEntries
+from raftstorage.client.objects.records.index_state import IndexEntries
 
 from .declared import REQUIRED, UNIQUE, AnyIndex, IndexV2
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
-from raftstorage.client.objects.index_state import state_of
+from raftstorage.client.objects.records.index_state import state_of
 
 
 class PendingMembers:

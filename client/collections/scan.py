@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from raftstorage.client.objects.btrees import is_tree
+from raftstorage.client.objects.records.btrees import is_tree
 
 #: Maximum number of leaves in one batch.
 MAX_BATCH_LEAVES = 64

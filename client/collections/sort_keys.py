@@ -21,7 +21,7 @@ from uuid import UUID
 
 from persistent import Persistent
 
-from .collation import collation_key
+from .text.collation import collation_key
 
 #: The form in which an index stores a value: its kind and a plain value.
 Key = tuple[int, Any]

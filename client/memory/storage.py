@@ -20,16 +20,13 @@ import zope.interface
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.base import BaseStorage
 from raftstorage.client.storage.blob_staging import BlobReader
-from raftstorage.client.storage.commit import check_not_nested
+from raftstorage.client.storage.commit.committer import check_not_nested
+from raftstorage.client.storage.commit.tpc import build_header
 from raftstorage.client.storage.errors import OpenedBeforeFork
+from raftstorage.client.storage.history.snapshot_reader import NO_REVISION, ObjectRevision
+from raftstorage.client.storage.history.transaction_reader import CommittedTransaction
+from raftstorage.client.storage.history.undo import Undo, describe
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
-from raftstorage.client.storage.snapshot_reader import NO_REVISION, ObjectRevision
-from raftstorage.client.storage.tpc import build_header
-from raftstorage.client.storage.transaction_reader import CommittedTransaction
-from raftstorage.client.storage.undo import (
-    Undo,
-    describe,
-)
 from raftstorage.client.zodb import POSException, blob, interfaces
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references

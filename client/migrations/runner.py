@@ -29,7 +29,7 @@ from raftstorage.client.objects.error_context import (
     format_route,
 )
 from raftstorage.client.objects.export import rewrite_record
-from raftstorage.client.objects.record_kinds import is_collection_record
+from raftstorage.client.objects.records.kinds import is_collection_record
 from raftstorage.client.objects.strict import UntrackedChange
 from raftstorage.proto.tids import Z64, next_tid
 from transaction.interfaces import TransientError
@@ -306,7 +306,9 @@ class _StepRunner:
         step = self._step
         run = partial(self._transactions.run, note=self._note)
         for number in run(lambda connection: (get_state(connection, step.number) or {}).get("rebuild", ())):
-            from raftstorage.client.collections.repair import rebuild  # Collections are an optional dependency.
+            from raftstorage.client.collections.indexing.repair import (
+                rebuild,  # Collections are an optional dependency.
+            )
 
             try:
                 rebuild(run, number.to_bytes(8))

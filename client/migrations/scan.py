@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from raftstorage.client.objects.record_kinds import is_collection_record, resolve_class
+from raftstorage.client.objects.records.kinds import is_collection_record, resolve_class
 from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid
 
-from ..objects.classes import ClassResolver
+from ..objects.records.classes import ClassResolver
 from ..storage.features import StorageFeatures
 from ..zodb import Broken, POSException
 

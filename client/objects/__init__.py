@@ -12,11 +12,11 @@ from .change_feed import Change, ChangeFeed, ChangesLost
 from .connection import Connection
 from .database import Database
 from .error_context import CannotBeStored
-from .history import Committed
-from .index_audit import IndexMismatch
+from .history.entries import Committed
+from .history.revert_plan import RevertRefused
+from .indexes.audit import IndexMismatch
 from .load_guard import NotLoaded
 from .opening import open  # noqa: A004
-from .revert_plan import RevertRefused
 from .strict import UntrackedChange
 
 Blob = blob.Blob

@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, overload
 
 from persistent import Persistent
 from raftstorage.client.errors import StorageBusy
-from raftstorage.client.storage.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
-from raftstorage.client.storage.reservations import current_task, holds_reservation
+from raftstorage.client.storage.commit.reservations import current_task, holds_reservation
+from raftstorage.client.storage.read.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
 from transaction.interfaces import TransientError
 
 from ..zodb import POSException

@@ -26,8 +26,8 @@ from transaction.interfaces import TransientError
 from ..storage.errors import zodb_errors
 from ..storage.features import StorageFeatures
 from ..zodb import POSException
-from .history import decode_text
-from .record_graph import PREFETCH_BATCH_SIZE
+from .history.entries import decode_text
+from .records.graph import PREFETCH_BATCH_SIZE
 
 log = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ from typing import Any
 
 from ..zodb import POSException, blob
 from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
-from .btrees import find_inline_leaf
 from .error_context import foreign_object_error, format_object
-from .field_defaults import release_defaults
-from .index_update import IndexingConnection
-from .record_kinds import is_collection, is_index_node
+from .indexes.update import IndexingConnection
+from .records.btrees import find_inline_leaf
+from .records.field_defaults import release_defaults
+from .records.kinds import is_collection, is_index_node
 
 
 class ChangeSerializer:

@@ -24,26 +24,26 @@ from ..zodb import POSException, blob
 from ..zodb.blob_updates import set_committed_file
 from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
 from . import export as export_module
-from . import revert as revert_module
-from .btrees import defer_load_error, has_lost_leaf, is_interior_node
+from .changes.implicit_flush import UnfinishedObjects
+from .changes.read_set import ReadSet
 from .error_context import add_route_note, foreign_object_error, format_error, format_object
-from .field_defaults import DefaultJar, add_missing_defaults
-from .implicit_flush import UnfinishedObjects
-from .index_state_table import IndexStateTable
-from .index_update import IndexUpdater
+from .history import revert as revert_module
+from .history.revert_plan import SharedPolicy
+from .indexes.state_table import IndexStateTable
+from .indexes.update import IndexUpdater
 from .load_guard import NotLoaded
 from .mvcc import HistoricalSnapshot
-from .read_set import ReadSet
-from .record_kinds import is_collection
-from .revert_plan import SharedPolicy
-from .serialize import RecordReader, RecordWriter
+from .records.btrees import defer_load_error, has_lost_leaf, is_interior_node
+from .records.field_defaults import DefaultJar, add_missing_defaults
+from .records.kinds import is_collection
+from .records.serialize import RecordReader, RecordWriter
 from .strict import StrictChecker
 from .transaction import TransactionChanges, changes_same_cluster
 
 if TYPE_CHECKING:
+    from .changes.savepoint_store import SavepointStore
     from .interfaces import DatabaseContext
     from .mvcc import Snapshot
-    from .savepoint_store import SavepointStore
 
 #: An object's oid, record and serial, and a function that unpickles its state.
 FetchedRecord = tuple[bytes, bytes, bytes, Callable[[], Any]]

@@ -21,7 +21,7 @@ from raftstorage.proto.tids import Z64
 
 from ..zodb import POSException
 from ..zodb.pickles import Pickler
-from .btrees import is_tree
+from .records.btrees import is_tree
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader

@@ -23,15 +23,15 @@ from persistent import Persistent
 from raftstorage.proto.records import references
 
 from ..zodb import Broken, POSException
-from .conflict_resolution import PersistentReference, dump_record
 from .error_context import format_error
-from .index_state import attributes_in, pop_index_state
-from .record_graph import PREFETCH_BATCH_SIZE
-from .record_kinds import is_blob, is_collection_record
-from .serialize import Unpickler
+from .records.conflict_resolution import PersistentReference, dump_record
+from .records.graph import PREFETCH_BATCH_SIZE
+from .records.index_state import attributes_in, pop_index_state
+from .records.kinds import is_blob, is_collection_record
+from .records.serialize import Unpickler
 
 if TYPE_CHECKING:
-    from .index_update import IndexingConnection
+    from .indexes.update import IndexingConnection
     from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
 
 log = logging.getLogger(__name__)

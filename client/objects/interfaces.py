@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from persistent import Persistent, PickleCache
 
-    from .classes import ClassResolver
-    from .commit_plan import CommitPlan
+    from .changes.commit_plan import CommitPlan
+    from .changes.read_set import ReadSet
+    from .changes.savepoint_store import SavepointStore
     from .mvcc import Snapshot
-    from .read_set import ReadSet
-    from .savepoint_store import SavepointStore
+    from .records.classes import ClassResolver
 
 
 class DatabaseContext(Protocol):

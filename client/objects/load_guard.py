@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from ..zodb import POSException
-from .btrees import is_interior_node
 from .error_context import BTREE_NODE, Route, find_route, format_dotted_path, format_object, format_route
+from .records.btrees import is_interior_node
 
 if TYPE_CHECKING:
     from .interfaces import ObjectReader

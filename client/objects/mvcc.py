@@ -16,11 +16,11 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 
+from ..storage.commit.reservations import Reservation, reserve_for_retry
 from ..storage.errors import OpenedBeforeFork
 from ..storage.features import StorageFeatures
 from ..storage.guards import historical_read, invalidated_read
-from ..storage.reservations import Reservation, reserve_for_retry
-from ..storage.snapshot_reader import SnapshotReader
+from ..storage.history.snapshot_reader import SnapshotReader
 from ..zodb import POSException
 
 #: After a contended commit, the winner waits for WAIT_FACTOR times the duration of its transaction, within the

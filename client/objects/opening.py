@@ -12,8 +12,8 @@ from ..config.options import parse_boolean
 from ..storage import ClientStorage
 from ..storage.blobs import TEMPORARY_BLOB_DIR
 from ..storage.option_validation import validate_options
-from .classes import ClassResolver, Renames
 from .database import Database
+from .records.classes import ClassResolver, Renames
 
 DEFAULT_CACHE_OBJECTS = 10_000
 #: Default for storages that `open` creates: a new transaction sees everything that any process has committed.

@@ -40,11 +40,11 @@ from .error_context import (
     format_route,
     is_container,
 )
-from .serialize import Unpickler
+from .records.serialize import Unpickler
 
 if TYPE_CHECKING:
-    from .classes import ClassResolver
     from .interfaces import ObjectWriter
+    from .records.classes import ClassResolver
 
 #: A stand-in for the class pickle that precedes the state in a record.
 DUMMY_CLASS_PICKLE = dumps(None)

@@ -10,7 +10,7 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from ..routing.payload import Record
 from ..zodb import ConflictResolvingStorage, POSException
-from .undo import Description, parse_undo_id, select_undoable, specification_filter
+from .history.undo import Description, parse_undo_id, select_undoable, specification_filter
 
 
 class _PendingChanges(Protocol):

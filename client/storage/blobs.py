@@ -20,8 +20,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ..cluster import Call, Cluster
 from ..zodb import POSException, stack
 from .blob_staging import PendingBlobs
+from .commit.tpc import ActiveTransaction
 from .errors import ClientDisconnected, PackedAway, zodb_errors
-from .tpc import ActiveTransaction
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory

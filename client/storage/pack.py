@@ -12,9 +12,9 @@ from raftstorage.proto.tids import Z64, days_before, timestamp_tid
 
 from ..cache import RecordCache
 from ..zodb import POSException
+from .commit.tpc import require_history_support
 from .errors import zodb_errors
 from .multidb import has_other_databases
-from .tpc import require_history_support
 
 log = logging.getLogger(__name__)
 

@@ -277,7 +277,7 @@ def is_in_begin() -> bool:
 # ---- finalizers and signal handlers -----------------------------------------------------------------------------
 
 #: The modules that hold a lock without which no object can be loaded.
-_CACHE_MODULES = frozenset({"raftstorage.client.cache.memory", "raftstorage.client.storage.readahead"})
+_CACHE_MODULES = frozenset({"raftstorage.client.cache.memory", "raftstorage.client.storage.read.readahead"})
 #: The modules that hold a lock without which no invalidation can be delivered.
 _DELIVERY_MODULES = _CACHE_MODULES | {
     "raftstorage.client.cluster.invalidations",

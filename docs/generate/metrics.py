@@ -11,7 +11,7 @@ from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
-from raftstorage.node.service.tier_reader import TierReader
+from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.proto.admin_pb2 import Followed, UpkeepJob, UpkeepState
 from raftstorage.proto.storage_pb2 import PackState, Subscription
 from raftstorage.proto.transport.tls import TlsFiles

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.upkeep import BACKUP, IDLE_STATE, PACK
+from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
 
 from .clocks import cluster_time
 from .databases import summarize_databases

@@ -18,7 +18,7 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 
 if TYPE_CHECKING:
-    from raftstorage.node.service.admin import AdminService
+    from raftstorage.node.service.admin.service import AdminService
 
 
 class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
@@ -44,7 +44,7 @@ class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
 
         It is imported on the first request, because most applications never receive one.
         """
-        from raftstorage.node.service.admin import AdminService, StatusSources
+        from raftstorage.node.service.admin.service import AdminService, StatusSources
 
         members, disk, storage = self._node[2], self._disk, self._storage
         sources = StatusSources(

@@ -174,7 +174,7 @@ def drop_root_privileges(path: Path) -> None:
     if not is_root_in_user_directory(path):
         return
     # Import this module before switching users, because the directory's owner may be unable to read it.
-    from raftstorage.node.service import admin  # noqa: F401
+    from raftstorage.node.service.admin import service as admin  # noqa: F401
 
     user, group = _owner_ids(path)
     try:

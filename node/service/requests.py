@@ -13,9 +13,10 @@ from typing import NamedTuple
 
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.pack.scheduler import PackScheduler
-from raftstorage.node.service import read_handlers as find
-from raftstorage.node.service import reservations, validation
-from raftstorage.node.service.reads import Find, ReadBarriers, ReadScheduler
+from raftstorage.node.service import validation
+from raftstorage.node.service.reads import handlers as find
+from raftstorage.node.service.reads.scheduler import Find, ReadBarriers, ReadScheduler
+from raftstorage.node.service.reads.warm_list import WarmList, check_report_loads
 from raftstorage.node.service.responses import (
     Handler,
     RequestType,
@@ -24,11 +25,11 @@ from raftstorage.node.service.responses import (
     count_load,
     count_vote,
 )
-from raftstorage.node.service.subscriber_names import pack_reply
-from raftstorage.node.service.subscriptions import SubscriptionHandlers
 from raftstorage.node.service.tier import TierHandlers, check_blob_store, check_tier
-from raftstorage.node.service.warm_list import WarmList, check_report_loads
-from raftstorage.node.service.writes import WriteHandlers
+from raftstorage.node.service.writes import reservations
+from raftstorage.node.service.writes.handlers import WriteHandlers
+from raftstorage.node.service.writes.subscriber_names import pack_reply
+from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.node.transactions.errors import not_leader
 from raftstorage.node.transactions.reservations import ReservationQueue
 from raftstorage.proto import auth

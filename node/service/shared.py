@@ -13,11 +13,11 @@ from raftstorage.node.pack.scheduler import PackSlices
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, AdmissionLimits, Amount, DrainRate
 from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.service.reads import MAX_PARKED, ReadBarriers
+from raftstorage.node.service.reads.scheduler import MAX_PARKED, ReadBarriers
+from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.session import TOTAL_QUEUE_BYTES, ClientSession
-from raftstorage.node.service.tier_reader import TierReader
 from raftstorage.node.service.validation import SessionLimits
-from raftstorage.node.service.writes import MAX_DEFERRED_BYTES
+from raftstorage.node.service.writes.handlers import MAX_DEFERRED_BYTES
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
 from raftstorage.node.transactions.reservations import MAX_RESERVATIONS

@@ -36,12 +36,10 @@ from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimi
 from raftstorage.node.replica.budgets import Share
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, ServerCall, wait_for_writer
-from raftstorage.node.service.admission import AdmissionControl
 from raftstorage.node.service.batches import Batch, OversizedRequest
 from raftstorage.node.service.clients import ClientInspector, record_client_info
 from raftstorage.node.service.database_names import RequestedName, Selection
 from raftstorage.node.service.direct import DirectStreamServer
-from raftstorage.node.service.fields import clean_fields
 from raftstorage.node.service.handshake import (
     DEFAULT_READ_SHARE,
     ReadShare,
@@ -53,18 +51,25 @@ from raftstorage.node.service.handshake import (
 )
 from raftstorage.node.service.initial_restore import check_initial_restore
 from raftstorage.node.service.invalidations import InvalidationLog, queue_missed_invalidations
-from raftstorage.node.service.periods import PeriodRecorder
-from raftstorage.node.service.reads import ReadBarriers, ReadScheduler
+from raftstorage.node.service.reads.scheduler import ReadBarriers, ReadScheduler
+from raftstorage.node.service.reads.warm_list import WarmList
 from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, build_handlers
 from raftstorage.node.service.responses import Responder, read_only
 from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState, find_epoch
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
-from raftstorage.node.service.subscriptions import SubscriptionHandlers, site_status
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.node.service.validation import MAX_BATCH, SessionLimits, batch_size_limit, check_hello, invalid
-from raftstorage.node.service.warm_list import WarmList
-from raftstorage.node.service.writes import MAX_DEFERRED_BYTES, DeferredRequests, WriteHandlers, coordinator_limits
+from raftstorage.node.service.writes.admission import AdmissionControl
+from raftstorage.node.service.writes.fields import clean_fields
+from raftstorage.node.service.writes.handlers import (
+    MAX_DEFERRED_BYTES,
+    DeferredRequests,
+    WriteHandlers,
+    coordinator_limits,
+)
+from raftstorage.node.service.writes.periods import PeriodRecorder
+from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers, site_status
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.node.transactions.pending import PendingTransaction

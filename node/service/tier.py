@@ -10,11 +10,11 @@ from raftstorage.node.engine.tier import FENCED, find_defect
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.service.read_handlers import not_found
-from raftstorage.node.service.reads import ReadScheduler
+from raftstorage.node.service.reads.handlers import not_found
+from raftstorage.node.service.reads.scheduler import ReadScheduler
+from raftstorage.node.service.reads.tier_reader import ObjectUnavailable, Overloaded, TierReader
 from raftstorage.node.service.responses import Responder, read_only
 from raftstorage.node.service.session import now
-from raftstorage.node.service.tier_reader import ObjectUnavailable, Overloaded, TierReader
 from raftstorage.node.service.validation import invalid, unsupported
 from raftstorage.node.transactions.errors import busy, failure, leadership_lost
 from raftstorage.proto import storage_pb2 as pb

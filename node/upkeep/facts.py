@@ -10,8 +10,8 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.storage import StorageService
 from raftstorage.proto.auth import has_role
+from raftstorage.proto.settings.upkeep import BACKUP, OFFLOAD, PACK
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
-from raftstorage.proto.upkeep import BACKUP, OFFLOAD, PACK
 from raftstorage.proto.util.text import sanitize_text
 
 #: A separate backup reports at least once a minute. After this long without a report, it counts as stopped.

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from raftstorage.node.options import MIB, OptionError
-from raftstorage.proto.backup_key import load_key
 from raftstorage.proto.databases import check_name
-from raftstorage.proto.node_flags import NodeFlags
-from raftstorage.proto.retention import parse_retention
+from raftstorage.proto.settings.backup_key import load_key
+from raftstorage.proto.settings.node_flags import NodeFlags
+from raftstorage.proto.settings.retention import parse_retention
+from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
 from raftstorage.proto.stores.locations import absolute_location, has_credentials, parse_location
-from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
 from raftstorage.proto.util.extras import MissingExtra, require_extras
 from raftstorage.proto.util.text import parse_duration
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raftstorage.node.diagnostics.overview import format_duration, format_size
-from raftstorage.proto.upkeep import MAX_REPORT_CHARS, PARENT_VARIABLE, REPORT_VARIABLE
+from raftstorage.proto.settings.upkeep import MAX_REPORT_CHARS, PARENT_VARIABLE, REPORT_VARIABLE
 from raftstorage.proto.util.text import sanitize_text
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class JobProcess:
         name: The name of the job.
         command: The program and its arguments.
         environment: All environment variables of the process.
-        on_report: Called with the kind and the text of each report. See `proto.upkeep`.
+        on_report: Called with the kind and the text of each report. See `proto.settings.upkeep`.
         output_level: The log level of standard output. Standard error is logged as warnings.
 
     Attributes:

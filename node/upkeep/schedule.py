@@ -13,8 +13,17 @@ from typing import NamedTuple
 
 from raftstorage.node.upkeep.options import DAY_SECONDS, Settings
 from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepSettings, UpkeepState
-from raftstorage.proto.node_flags import NodeFlags
-from raftstorage.proto.upkeep import BACKUP, BACKUP_TRY, IDLE_STATE, MAX_TIME_RATE, OFFLOAD, PACK, PRUNE, VERIFY
+from raftstorage.proto.settings.node_flags import NodeFlags
+from raftstorage.proto.settings.upkeep import (
+    BACKUP,
+    BACKUP_TRY,
+    IDLE_STATE,
+    MAX_TIME_RATE,
+    OFFLOAD,
+    PACK,
+    PRUNE,
+    VERIFY,
+)
 
 HOUR_SECONDS = 3600
 #: The delay before a continuous job is restarted doubles up to this limit.

@@ -26,9 +26,9 @@ from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.admin_pb2 import UpkeepSettings, UpkeepState, UpkeepStatus
+from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
 from raftstorage.proto.storage_pb2 import CatalogCommand, Command
 from raftstorage.proto.tids import tid_to_seconds
-from raftstorage.proto.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import typer
 from raftstorage.client.cluster.addresses import FallbackName
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
-from raftstorage.client.cluster.connect import CONNECT_TIMEOUT_SECONDS, open_cluster
 from raftstorage.client.errors import ClientDisconnected, ClusterError, EmbeddedError
 from raftstorage.ops.admin.status import split_location
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error
-from raftstorage.ops.terminal import echo, print_json
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
 
 #: How long `resolve_storage_name` waits for a leader, and then for any node.

@@ -10,15 +10,15 @@ from typing import Any
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster, admin
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.errors import RequestRefused
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import split_location
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.progress import TerminalProgress
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import TerminalProgress
+from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.supervision import limit_time
-from raftstorage.ops.terminal import echo
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE

@@ -29,7 +29,7 @@ from raftstorage.node.diagnostics.overview import (
 )
 from raftstorage.node.diagnostics.status import NodeStatus, find_common_timeline, has_quorum, leader_of
 from raftstorage.node.diagnostics.upkeep import find_upkeep_source, is_overdue, list_notices
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
@@ -261,7 +261,7 @@ class ClusterPoller:
     def __enter__(self) -> ClusterPoller:
         if self._directory:
             # Imported lazily, because it loads modules that other commands do not need.
-            from raftstorage.client.cluster.connect import admin_address
+            from raftstorage.ops.connect.clusters import admin_address
 
             self._given = [self._exit_stack.enter_context(admin_address(self._directory, "raftstorage status"))]
             self._client.add(*self._given)

@@ -12,7 +12,7 @@ import grpc
 from raftstorage.node.diagnostics.status import leader_of
 from raftstorage.ops.admin.members import list_members
 from raftstorage.ops.admin.status import CHANNEL_OPTIONS, ClusterPoller, StatusClient, error_status, scalar_fields
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.transport.channels import CommandAccess, describe_rpc_error

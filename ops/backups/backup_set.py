@@ -27,9 +27,9 @@ from raftstorage.client.backup.manifest import (
 )
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.client.cluster import Cluster
-from raftstorage.ops.ancestry import is_backup_of
 from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
+from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import (
     MAX_TID,

@@ -13,11 +13,11 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import begin_filling
 from raftstorage.client.storage.errors import InvalidRequest, RecordTooLarge
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
-from raftstorage.client.storage.transaction_reader import TransactionReader
-from raftstorage.ops.ancestry import find_in_both, may_have_collected, read_position
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.restore import find_last_restored, restore_transactions
+from raftstorage.ops.connect.ancestry import find_in_both, may_have_collected, read_position
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.epochs import Ancestry, compare

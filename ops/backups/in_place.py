@@ -18,10 +18,10 @@ from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
-from raftstorage.ops.ancestry import compare_restore_point
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.connect.ancestry import compare_restore_point
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto import IN_PLACE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS

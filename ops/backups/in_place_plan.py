@@ -29,9 +29,9 @@ from raftstorage.client.routing.payload import (
 )
 from raftstorage.client.storage.blob_staging import BlobCopier
 from raftstorage.client.storage.errors import record_too_large
-from raftstorage.client.storage.in_place import RESTORE_MARK
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
-from raftstorage.client.storage.transaction_reader import TransactionReader, fill_large_records
+from raftstorage.client.storage.history.in_place import RESTORE_MARK
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader, fill_large_records
 from raftstorage.client.zodb.pickles import dumps
 from raftstorage.node.diagnostics.status import class_name
 from raftstorage.ops.backups.backup_set import RestorePoint

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import storage_pb2 as pb
 
 

@@ -19,8 +19,8 @@ from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_item
 from raftstorage.ops.backups.prune_plan import Plan, plan_prune
 from raftstorage.ops.supervision import limit_time, report_error
 from raftstorage.proto.periods import time_to_tid
-from raftstorage.proto.retention import Retention as Retention
-from raftstorage.proto.retention import parse_retention as parse_retention
+from raftstorage.proto.settings.retention import Retention as Retention
+from raftstorage.proto.settings.retention import parse_retention as parse_retention
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     MAX_TID,

@@ -19,13 +19,13 @@ from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revisio
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker
 from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
-from raftstorage.client.cluster.embedded import EmbeddedCluster
+from raftstorage.client.cluster.embedded.cluster import EmbeddedCluster
 from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
+from raftstorage.client.storage.commit.gaps import end_copy, read_latest_headers
+from raftstorage.client.storage.commit.restore import restore_all
 from raftstorage.client.storage.errors import zodb_errors
-from raftstorage.client.storage.gaps import end_copy, read_latest_headers
-from raftstorage.client.storage.restore import restore_all
 from raftstorage.client.zodb import TransactionRecord
 from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.proto import OID_SKIP_LEVEL

@@ -14,17 +14,17 @@ from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
 from raftstorage.ops.backups.restore import build_directory, restore_into
 from raftstorage.ops.backups.single import open_archive, track_restore
-from raftstorage.ops.errors import require_node
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.terminal import echo
+from raftstorage.ops.output.errors import require_node
+from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database
-from raftstorage.proto.node_settings import VARIABLE_PREFIX
+from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX
 
 #: How long the temporary node may take to flush its data when it stops.
 STOP_TIMEOUT_SECONDS = 600.0

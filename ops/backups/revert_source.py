@@ -7,10 +7,10 @@ from itertools import chain, islice
 
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.ancestry import compare_restore_point, read_position
 from raftstorage.ops.backups.restore_targets import find_backup
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.connect.ancestry import compare_restore_point, read_position
 from raftstorage.ops.inspection.log import revisions_of
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.epochs import Ancestry, was_committed_separately
 from raftstorage.proto.tids import Z64, next_tid
 

@@ -13,10 +13,8 @@ from raftstorage.client.backup.manifest import IDLE_PUBLISH_INTERVAL_SECONDS
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.ancestry import is_backup_of
 from raftstorage.ops.backups.backup_set import BackupSet, protect_intact_points
 from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, is_deletion_refused
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
@@ -37,6 +35,8 @@ from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.source_site import SourceFenced, require_same_database
 from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.backups.writer import Progress, claim_location
+from raftstorage.ops.connect.ancestry import is_backup_of
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.databases import is_default_name, join_database

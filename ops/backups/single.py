@@ -17,9 +17,9 @@ from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.restore import run_test_restore
 from raftstorage.ops.backups.writer import Progress
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.progress import ProgressBars
-from raftstorage.ops.terminal import echo
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import format_count
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
-from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.databases import join_database, split_database
 
 #: Maximum length of a subscriber name.

@@ -11,9 +11,9 @@ from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import Archive, SegmentInfo
 from raftstorage.client.backup.segment import IndexEntry, Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError, Missing
-from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
-from raftstorage.ops.ancestry import is_backup_of
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.ops.connect.ancestry import is_backup_of
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 

@@ -25,8 +25,7 @@ from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.times import read_periods
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.storage.transaction_reader import TransactionReader
-from raftstorage.ops.ancestry import is_rolled_back, read_position
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.source_site import (
     SourceState,
     check_history,
@@ -34,6 +33,7 @@ from raftstorage.ops.backups.source_site import (
     primary_promoted_at,
     read_source,
 )
+from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
 from raftstorage.ops.supervision import find_time_limit
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position

@@ -24,9 +24,9 @@ from raftstorage.ops.bench.postgresql import PostgresqlUnavailable, postgresql_s
 from raftstorage.ops.bench.workload import MAX_CLIENTS, Job, Target, measure, populate
 from raftstorage.ops.bench.zeo import zeo_server
 from raftstorage.ops.drills.checker import percentile
-from raftstorage.ops.errors import CommandError, require_node
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.errors import CommandError, require_node
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.util.files import sync
 from raftstorage.proto.util.text import format_count

@@ -22,7 +22,7 @@ from typing import Any, Literal
 import transaction
 from raftstorage.ops.bench.postgresql import open_relstorage
 from raftstorage.ops.bench_objects import Thing
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 MEGABYTE = 1 << 20
 BLOB_BYTES = 8 * MEGABYTE

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftstorage.ops.child import PARENT_VARIABLE
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.local import free_ports
+from raftstorage.ops.output.errors import CommandError
 
 _ZEO_CONFIG = """\
 <zeo>

@@ -26,8 +26,8 @@ from flask import Flask, Response, redirect, render_template, request, url_for
 from raftstorage.client.cluster.times import resolve_point
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import parse_oid, parse_tid
 
 from .source import NotFound, ReferenceIndex, Source

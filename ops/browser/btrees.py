@@ -17,8 +17,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raftstorage.client.cluster import gc_marker
-from raftstorage.client.objects.index_state import INDEX_MODULE, INDEXED, PART_OF, WANTED_BY, unpack_text_leaf
-from raftstorage.client.objects.record_kinds import COLLECTION_ATTRIBUTES
+from raftstorage.client.objects.records.index_state import (
+    INDEX_MODULE,
+    INDEXED,
+    PART_OF,
+    WANTED_BY,
+    unpack_text_leaf,
+)
+from raftstorage.client.objects.records.kinds import COLLECTION_ATTRIBUTES
 from raftstorage.ops.inspection.pickle_reader import SET, Instance, Pairs, RecordSummary, Reference
 from raftstorage.proto.util.text import format_count
 

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Any
 
 from raftstorage.client.objects.change_feed import ReachabilityGraph
-from raftstorage.client.objects.index_state import INDEX_MODULE
+from raftstorage.client.objects.records.index_state import INDEX_MODULE
 from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.util.text import format_count
 

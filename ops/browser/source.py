@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.backup.storage import SCHEME
-from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost, ReachabilityGraph
 from raftstorage.client.objects.opening import MEMORY_LOCATION, open_storage
-from raftstorage.client.objects.record_kinds import is_index_record
+from raftstorage.client.objects.records.kinds import is_index_record
 from raftstorage.client.storage.features import StorageFeatures
 from raftstorage.client.zodb import POSException
+from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from raftstorage.ops.certificates import x509
 from raftstorage.ops.certificates.x509 import CertificateAndKey, CertificateInfo
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.auth import ROLES, parse_role
 from raftstorage.proto.transport.tls import CA_FILE, CERTIFICATE_FILE, CRL_FILE, KEY_FILE, pem_blocks
 from raftstorage.proto.util.files import sync_directory

@@ -8,12 +8,12 @@ from typing import Annotated, Any
 import typer
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
-from raftstorage.ops.progress import ProgressBars
-from raftstorage.ops.terminal import cli_command, echo, print_result
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from typer.core import TyperGroup
 
 
@@ -93,12 +93,13 @@ def make(
     """
     from raftstorage.client.backup.locations import open_store
     from raftstorage.client.backup.manifest import Archive
-    from raftstorage.ops.backups import all_databases, single
+    from raftstorage.ops.backups import single
     from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
     from raftstorage.ops.backups.job import FilesLost, open_backup_job
     from raftstorage.ops.backups.prune import parse_retention
     from raftstorage.ops.backups.writer import Progress
-    from raftstorage.ops.connect import check_addresses
+    from raftstorage.ops.commands import backup_all as all_databases
+    from raftstorage.ops.connect.storages import check_addresses
 
     def print_progress(done: Progress) -> None:
         _print_outcome(single.describe_progress(done), as_json)
@@ -160,7 +161,8 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
     The exit status is then 1.
     """
-    from raftstorage.ops.backups import all_databases, single
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all as all_databases
 
     if backups := all_databases.open_set(place):
         _print_outcome(all_databases.list_points(backups, as_json=as_json), as_json)
@@ -176,7 +178,8 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 
     Exits with status 1 if a problem is found.
     """
-    from raftstorage.ops.backups import all_databases, single
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all as all_databases
 
     if backups := all_databases.open_set(place):
         _print_outcome(all_databases.verify(backups), as_json)
@@ -205,8 +208,9 @@ def try_(
     The directory is created in TMPDIR, which needs space for the whole database. Exits with status 1 if the
     restore fails, if it lacks referenced objects that the database had, or if the result cannot be reported.
     """
-    from raftstorage.ops.backups import all_databases, single
-    from raftstorage.ops.connect import check_addresses
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all as all_databases
+    from raftstorage.ops.connect.storages import check_addresses
 
     if from_:
         check_addresses(from_)
@@ -240,9 +244,10 @@ def prune(
     the next prune that runs at least six hours later.
     """
     from raftstorage.client.backup.locations import open_store
-    from raftstorage.ops.backups import all_databases, single
     from raftstorage.ops.backups import prune as prune_module
+    from raftstorage.ops.backups import single
     from raftstorage.ops.backups.backup_set import find_enclosing_set
+    from raftstorage.ops.commands import backup_all as all_databases
 
     rules = prune_module.parse_retention(keep)
     if enclosing := find_enclosing_set(open_store(place)):

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from raftstorage.ops.options import JsonOption, duration_option, report_file_option
-from raftstorage.ops.terminal import cli_command, echo, print_json
+from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
+from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from rich.console import Console
 
 

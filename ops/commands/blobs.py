@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import check_addresses, require_existing
-from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import ClusterTimeout, JsonOption, duration_option
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, duration_option
+from raftstorage.ops.connect.storages import check_addresses, require_existing
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_pass, report_progress
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.databases import is_default_name, join_database, split_database
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
@@ -66,7 +66,7 @@ def _open(
     location: str, addresses: str, command: str, wait_timeout: float, *, dry_run: bool
 ) -> Iterator[tuple[Cluster, Store]]:
     """Open the store and the default database, and turn the errors of both into CommandError."""
-    from raftstorage.client.cluster.connect import open_cluster
+    from raftstorage.ops.connect.clusters import open_cluster
     from raftstorage.ops.tier.errors import NodeCannotRead, TierError
 
     check_addresses(addresses)
@@ -115,7 +115,7 @@ def offload(
     at least --grace apart, have found it unused. Without --follow, the command makes one sweep and one pass. A
     duration without a unit is in days. Run one offloader per cluster: a later one stops the earlier one.
     """
-    from raftstorage.client.cluster.connect import open_cluster
+    from raftstorage.ops.connect.clusters import open_cluster
     from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, Settings
 
     if follow and dry_run:
@@ -305,8 +305,8 @@ def _open_backups(
 ) -> dict[str, list[Archive]]:
     """Open the backups that may have the defective blobs, by the folder of their database."""
     from raftstorage.client.backup.locations import open_store
-    from raftstorage.client.cluster.connect import open_cluster
     from raftstorage.ops.backups.backup_set import BackupSet
+    from raftstorage.ops.connect.clusters import open_cluster
     from raftstorage.ops.tier.cluster import TierCluster
     from raftstorage.ops.tier.repair import find_backups
 

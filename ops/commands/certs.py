@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.ops.errors import require_cryptography
-from raftstorage.ops.options import JsonOption, duration_option
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.ops.arguments.options import JsonOption, duration_option
+from raftstorage.ops.output.errors import require_cryptography
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.auth import new_token, parse_role, read_tokens
 from raftstorage.proto.util.encoding import decode_text, detect_encoding
 from raftstorage.proto.util.text import format_count

@@ -10,10 +10,10 @@ import typer
 from raftstorage.node.diagnostics.overview import format_duration
 from raftstorage.node.diagnostics.status import SHORT_ID_LENGTH, NodeStatus, describe_client, describe_object
 from raftstorage.ops.admin.status import ClusterPoller, hold_as_json, scalar_fields
-from raftstorage.ops.database import DatabaseGroup, database_option
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import JsonOption, NodeAddresses, NodeTimeout
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.ops.arguments.database import DatabaseGroup, database_option
+from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTimeout
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.util.text import format_count

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.gc_marker import is_or_was_marked
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
@@ -21,10 +20,11 @@ from raftstorage.ops.admin.status import (
     query_cluster,
     split_location,
 )
-from raftstorage.ops.database import DatabaseCommand, database_option
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import JsonOption, LeaderTimeout, NodeTimeout
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result, prompt
+from raftstorage.ops.arguments.database import DatabaseCommand, database_option
+from raftstorage.ops.arguments.options import JsonOption, LeaderTimeout, NodeTimeout
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result, prompt
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name, join_database, split_database
 from raftstorage.proto.util.text import format_count, parse_size

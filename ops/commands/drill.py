@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
 from raftstorage.ops.drills.results import Limits
 from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS, Drill
 from raftstorage.ops.drills.target import Fault
-from raftstorage.ops.errors import CommandError, require_node, require_zodb
-from raftstorage.ops.options import JsonOption, duration_option, report_file_option
-from raftstorage.ops.terminal import cli_command, echo, print_json, prompt
+from raftstorage.ops.output.errors import CommandError, require_node, require_zodb
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, prompt
 from raftstorage.proto.util.extras import missing_extra_message
 from rich.console import Console
 

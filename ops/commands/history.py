@@ -12,8 +12,7 @@ from typing import Annotated
 import typer
 from raftstorage.client.cluster.times import resolve_point
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.connect import locate_siblings, open_client, require_existing
-from raftstorage.ops.options import (
+from raftstorage.ops.arguments.options import (
     ChangedDatabaseOption,
     ClusterTimeout,
     DatabaseOption,
@@ -21,7 +20,8 @@ from raftstorage.ops.options import (
     WithOption,
     time_option,
 )
-from raftstorage.ops.terminal import cli_command, echo, print_json
+from raftstorage.ops.connect.storages import locate_siblings, open_client, require_existing
+from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
     MAX_TID,
     TIME_FORMAT_HELP,
@@ -167,7 +167,7 @@ def undo(
         advice = "undo that part too: " + ("add --with {name}" if dry_run else "run this command on {name}")
         warnings = describe_split_commits([each.cluster for each in (storage, *others)], parsed_tids, advice)
         # This logger prints a traceback when a class fails to resolve a conflict. The conflict is reported anyway.
-        logging.getLogger("raftstorage.client.objects.conflict_resolution").setLevel(logging.CRITICAL)
+        logging.getLogger("raftstorage.client.objects.records.conflict_resolution").setLevel(logging.CRITICAL)
         max_changes = None if as_json else module.MAX_LISTED_OBJECTS
         undone = module.undo(
             storage,

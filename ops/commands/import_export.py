@@ -6,16 +6,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.cluster.times import resolve_point
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import check_addresses
-from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import CommandError, require_zodb
-from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, LeaderTimeout, time_option
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import (
+    ChangedDatabaseOption,
+    ClusterTimeout,
+    JsonOption,
+    LeaderTimeout,
+    time_option,
+)
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.connect.storages import check_addresses
+from raftstorage.ops.output.errors import CommandError, require_zodb
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto.tids import TIME_FORMAT_HELP, Z64, parse_point_in_time
 from raftstorage.proto.util.text import format_count
@@ -75,7 +81,7 @@ def import_(
     status is then 3.
     """
     require_zodb("raftstorage import")
-    from raftstorage.ops.progress import ProgressBars
+    from raftstorage.ops.output.progress import ProgressBars
     from raftstorage.ops.transfer.copy import copy
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
 
@@ -127,7 +133,7 @@ def export(
 ) -> None:
     """Export the database to a Data.fs or another storage, or update an earlier export with new transactions."""
     require_zodb("raftstorage export")
-    from raftstorage.ops.progress import ProgressBars
+    from raftstorage.ops.output.progress import ProgressBars
     from raftstorage.ops.transfer.copy import copy
     from raftstorage.ops.transfer.datafs_writer import open_target
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint
@@ -161,7 +167,7 @@ def end_copy(
     Use it after an abandoned import or restore, or after a copy through ZEO or an older client. The database keeps
     what was copied. To get the rest instead, repeat the command that was interrupted.
     """
-    from raftstorage.client.storage import gaps  # it imports ZODB
+    from raftstorage.client.storage.commit import gaps  # it imports ZODB
 
     with open_cluster(addresses, "end-copy", timeout, read_only=False) as cluster:
         state = read_fill_state(cluster)

@@ -10,9 +10,9 @@ from types import FrameType
 from typing import Annotated
 
 import typer
-from raftstorage.ops.errors import require_node
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.terminal import cli_command
+from raftstorage.ops.output.errors import require_node
+from raftstorage.ops.output.terminal import cli_command
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from rich.console import Console

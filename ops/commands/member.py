@@ -7,9 +7,9 @@ from typing import Annotated, Any
 import typer
 from raftstorage.ops.admin import members
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, split_addresses, split_location
-from raftstorage.ops.database import DatabaseCommand
-from raftstorage.ops.options import ChangedDatabaseOption, DatabaseOption, JsonOption, timeout_option
-from raftstorage.ops.terminal import cli_command, print_json
+from raftstorage.ops.arguments.database import DatabaseCommand
+from raftstorage.ops.arguments.options import ChangedDatabaseOption, DatabaseOption, JsonOption, timeout_option
+from raftstorage.ops.output.terminal import cli_command, print_json
 from raftstorage.proto import admin_pb2 as pb
 from rich.console import Console
 

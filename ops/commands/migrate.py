@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import open_objects
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
-from raftstorage.ops.progress import TerminalProgress
-from raftstorage.ops.terminal import cli_command, echo, print_json
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
+from raftstorage.ops.connect.storages import open_objects
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import TerminalProgress
+from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.util.text import format_count
 from rich.progress import TaskProgressColumn, TextColumn
 

@@ -9,16 +9,22 @@ from typing import Annotated
 
 import typer
 from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.admin import pack as pack_module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import AllOption, ChangedDatabaseOption, JsonOption, LeaderTimeout, duration_option
+from raftstorage.ops.arguments.options import (
+    AllOption,
+    ChangedDatabaseOption,
+    JsonOption,
+    LeaderTimeout,
+    duration_option,
+)
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.ops.supervision import limit_time
-from raftstorage.ops.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, split_database
 from raftstorage.proto.tids import TIME_FORMAT_HELP

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 import typer
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.admin.databases import require_whole_cluster
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import check_addresses, locate_siblings, require_existing
-from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
-from raftstorage.ops.terminal import cli_command, echo, print_result
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
+from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
 
@@ -69,7 +69,6 @@ def restore(
     without restoring it, open "backup:LOCATION?at=TIME".
     """
     from raftstorage.ops.backups.gc_mark import has_backup_mark
-    from raftstorage.ops.backups.in_place_command import run_in_place
     from raftstorage.ops.backups.initial_restore import begin_initial_restore, complete_initial_restore
     from raftstorage.ops.backups.restore import is_empty_directory
     from raftstorage.ops.backups.restore_targets import (
@@ -79,6 +78,7 @@ def restore(
         select_one,
     )
     from raftstorage.ops.backups.single import format_point_in_time
+    from raftstorage.ops.commands.restore_in_place import run_in_place
 
     if (directory is None) == (not to):
         raise CommandError("give either --dir, for a new data directory, or --to, for a running cluster", 2)

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.client.cluster.times import resolve_time
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
-from raftstorage.ops.progress import ProgressBars
-from raftstorage.ops.terminal import cli_command, echo, print_json
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     TIME_FORMAT_HELP,
@@ -31,7 +31,7 @@ from raftstorage.proto.util.text import format_count
 
 if TYPE_CHECKING:
     from raftstorage.client import Connection, Database
-    from raftstorage.client.objects.revert_plan import RevertPlan, SharedPolicy
+    from raftstorage.client.objects.history.revert_plan import RevertPlan, SharedPolicy
     from raftstorage.ops.inspection.revert_target import RevertTarget
 
 
@@ -86,9 +86,9 @@ def revert(
     1 refused, 2 invalid arguments.
     """
     from raftstorage.client.collections import NotUnique, StillReferred
-    from raftstorage.client.objects.index_audit import IndexMismatch
-    from raftstorage.client.objects.revert import apply_plan
-    from raftstorage.client.objects.revert_plan import RevertRefused, describe_shared, plan_revert
+    from raftstorage.client.objects.history.revert import apply_plan
+    from raftstorage.client.objects.history.revert_plan import RevertRefused, describe_shared, plan_revert
+    from raftstorage.client.objects.indexes.audit import IndexMismatch
     from raftstorage.ops.inspection.revert_target import RevertTarget
 
     sys.path.insert(0, "")
@@ -155,7 +155,7 @@ def revert(
 def _describe_plan(
     connection: Connection, past: Connection, plan: RevertPlan, target: RevertTarget
 ) -> dict[str, Any]:
-    from raftstorage.client.objects.record_graph import iter_prefetched
+    from raftstorage.client.objects.records.graph import iter_prefetched
 
     def describe(source: Connection, oid: bytes) -> dict[str, Any]:
         cls = type(source.get(oid))
@@ -195,9 +195,9 @@ def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> I
     import tempfile
 
     from raftstorage.client import open as open_database
-    from raftstorage.client.cluster.connect import open_cluster, open_or_connect
     from raftstorage.client.cluster.filling import require_not_filling
-    from raftstorage.ops.connect import check_addresses
+    from raftstorage.ops.connect.clusters import open_cluster, open_or_connect
+    from raftstorage.ops.connect.storages import check_addresses
 
     check_addresses(addresses)
     with open_cluster(addresses, "revert", wait_timeout) as cluster:  # opening the database can commit a root

@@ -10,17 +10,13 @@ from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
-from raftstorage.ops.connect import normalize_site
-from raftstorage.ops.errors import CommandError, require_node
-from raftstorage.ops.options import JsonOption
-from raftstorage.ops.terminal import cli_command
+from raftstorage.ops.arguments.options import JsonOption
+from raftstorage.ops.connect.storages import normalize_site
+from raftstorage.ops.output.errors import CommandError, require_node
+from raftstorage.ops.output.terminal import cli_command
 from raftstorage.proto.databases import split_database
-from raftstorage.proto.node_flags import node_command
-from raftstorage.proto.node_settings import (
-    VARIABLE_PREFIX,
-    apply_settings,
-    find_value,
-)
+from raftstorage.proto.settings.node_flags import node_command
+from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX, apply_settings, find_value
 from raftstorage.proto.sites import is_backup
 from typer.core import TyperCommand
 

@@ -12,10 +12,10 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import open_objects
-from raftstorage.ops.options import ApplicationDatabaseOption, timeout_option
-from raftstorage.ops.terminal import cli_command, echo
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.options import ApplicationDatabaseOption, timeout_option
+from raftstorage.ops.connect.storages import open_objects
+from raftstorage.ops.output.terminal import cli_command, echo
 from raftstorage.proto.util.paths import expand_path
 
 EMBEDDED_LOCATION = re.compile(r"embedded:(.+)|raftstorage\+embedded://([^?]+).*")

@@ -15,24 +15,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import admin
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import FillState, read_fill_state
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
-from raftstorage.ops.backup_key import with_key_file
-from raftstorage.ops.connect import ClusterConnections, check_addresses, normalize_site
-from raftstorage.ops.database import database_option
-from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
-from raftstorage.ops.options import (
+from raftstorage.ops.arguments.backup_key import with_key_file
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import (
     ChangedDatabaseOption,
     ClusterTimeout,
     JsonOption,
     LeaderTimeout,
     timeout_option,
 )
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.connect.storages import ClusterConnections, check_addresses, normalize_site
+from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_progress
-from raftstorage.ops.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.databases import is_default_name, split_database
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup

@@ -9,8 +9,8 @@ import typer
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.ops.admin import status as status_module
 from raftstorage.ops.admin.status import print_findings
-from raftstorage.ops.options import JsonOption, NodeAddresses, NodeTimeout
-from raftstorage.ops.terminal import NON_TERMINAL_WIDTH, cli_command, print_json
+from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTimeout
+from raftstorage.ops.output.terminal import NON_TERMINAL_WIDTH, cli_command, print_json
 from rich.console import Console
 
 

@@ -11,9 +11,9 @@ from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin import verify as module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
 from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, EMBEDDED, split_location
-from raftstorage.ops.options import AllOption, DatabaseOption, JsonOption, timeout_option
-from raftstorage.ops.progress import TerminalProgress
-from raftstorage.ops.terminal import cli_command
+from raftstorage.ops.arguments.options import AllOption, DatabaseOption, JsonOption, timeout_option
+from raftstorage.ops.output.progress import TerminalProgress
+from raftstorage.ops.output.terminal import cli_command
 from raftstorage.proto.tids import parse_tid
 from raftstorage.proto.util.text import format_count
 from rich.progress import MofNCompleteColumn, TaskID, TimeRemainingColumn

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from raftstorage.ops.drills.kubernetes_api import KubeApi, Object
 from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 _TARGET = re.compile(r"kubernetes:([a-z0-9][a-z0-9-]*)/([a-z0-9][a-z0-9.-]*)(?:/([A-Za-z0-9][\w.-]*))?", re.ASCII)
 _CLUSTER_LABEL = "raftstorage/cluster"

@@ -15,8 +15,8 @@ from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.drills.fault_injection import FULL, SLOW
 from raftstorage.ops.drills.proxy import Network
 from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.local import LocalCluster
+from raftstorage.ops.output.errors import CommandError
 
 #: The nodes of a local cluster are assigned to these zones round-robin.
 ZONES = ("a", "b", "c")
@@ -263,7 +263,7 @@ def _spawn_cli(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[Any
 def _last_common_tid(promoted: LocalCluster) -> bytes:
     """Return the last tid that the promoted site replicated from the old primary."""
     from raftstorage.client.cluster.admin import get_site_role
-    from raftstorage.ops.connect import ClusterConnections
+    from raftstorage.ops.connect.storages import ClusterConnections
 
     with ClusterConnections("raftstorage drill", RECOVERY_TIMEOUT_SECONDS, RECOVERY_TIMEOUT_SECONDS) as clusters:
         return get_site_role(clusters.open_cluster(promoted.addresses)).common

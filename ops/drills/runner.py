@@ -25,9 +25,9 @@ from raftstorage.ops.drills.results import InjectedFault, Limits, Outcome
 from raftstorage.ops.drills.scenarios import Drill
 from raftstorage.ops.drills.target import DrillTarget, Fault, transfer_leadership, wait_until_healthy
 from raftstorage.ops.drills.workload import Readers, Writers, clear_database, prepare_database, read_marks
-from raftstorage.ops.errors import CommandError, require_node
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.errors import CommandError, require_node
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from raftstorage.proto.util.text import format_count
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftstorage.ops.drills.target import ClusterState, DrillTarget, Fault
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 #: Selects groups of victim nodes. A fault hits all nodes of a group simultaneously, one group after another.
 VictimSelector = Callable[[ClusterState, DrillTarget], Sequence[Sequence[str]]]

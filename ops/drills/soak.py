@@ -34,9 +34,9 @@ from raftstorage.ops.drills.workload import (
     prepare_database,
     read_marks,
 )
-from raftstorage.ops.errors import CommandError, require_node
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.errors import CommandError, require_node
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as storage_pb

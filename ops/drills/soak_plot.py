@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftstorage.ops.drills.soak_report import SERIES_KINDS, SoakReport
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

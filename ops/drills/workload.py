@@ -19,7 +19,7 @@ from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.drills.checker import Ack, Read
 from raftstorage.ops.drills.objects import ROOT_KEY, new_slots
 from raftstorage.ops.drills.writer import MARK_PREFIX, open_storage
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 #: The drill fails if its clients make no progress for this long.
 PROGRESS_TIMEOUT_SECONDS = 60.0

@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable
 from itertools import takewhile
 
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.client.cluster.embedded_node import SCHEME
+from raftstorage.client.cluster.embedded.node import SCHEME
 from raftstorage.client.errors import ClusterError
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import join_database
 from raftstorage.proto.tids import next_tid

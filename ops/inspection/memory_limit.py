@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 #: A command may allocate this fraction of the machine's memory, or MIN_ALLOWANCE_BYTES if that is more.
 MAX_MEMORY_FRACTION = 0.25

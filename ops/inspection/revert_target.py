@@ -8,11 +8,16 @@ from typing import Any
 from persistent import Persistent
 from raftstorage.client import Connection
 from raftstorage.client.collections import Collection
-from raftstorage.client.objects.record_graph import find_ancestors, load_record, read_edges
-from raftstorage.client.objects.revert_plan import ZOPE_REFUSAL, ZOPE_ROOT_KEY, RevertPlan, is_zope_database
-from raftstorage.client.storage.prefetch import PathStep, resolve_path
+from raftstorage.client.objects.history.revert_plan import (
+    ZOPE_REFUSAL,
+    ZOPE_ROOT_KEY,
+    RevertPlan,
+    is_zope_database,
+)
+from raftstorage.client.objects.records.graph import find_ancestors, load_record, read_edges
+from raftstorage.client.storage.read.prefetch import PathStep, resolve_path
 from raftstorage.client.zodb import Broken
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 _USE_UNDO = "or reverse the transaction with `raftstorage undo`"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError

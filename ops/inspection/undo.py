@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.client.objects.classes import ClassResolver
 from raftstorage.client.objects.database import Database
+from raftstorage.client.objects.history.undo import UndoError
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
-from raftstorage.client.objects.undo import UndoError
-from raftstorage.ops.errors import CommandError
+from raftstorage.client.objects.records.classes import ClassResolver
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import AFTER_ALL_TIDS
 from raftstorage.proto.util.text import format_count

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.replicator import (
     EXPECTED_ERRORS,

@@ -14,14 +14,14 @@ from typing import Any
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
-from raftstorage.ops.connect import ClusterConnections
-from raftstorage.ops.errors import EXIT_NO_RESPONSE, CommandError
+from raftstorage.ops.connect.storages import ClusterConnections
+from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
+from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion
 from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.replicator import switch_source
-from raftstorage.ops.terminal import echo
 from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid

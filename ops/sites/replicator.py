@@ -15,11 +15,11 @@ from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, lis
 from raftstorage.client.cluster.filling import begin_filling, end_filling
 from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.storage.restore import restore_all
-from raftstorage.client.storage.transaction_reader import CommittedTransaction, Event, GapAhead
+from raftstorage.client.storage.commit.restore import restore_all
+from raftstorage.client.storage.history.transaction_reader import CommittedTransaction, Event, GapAhead
 from raftstorage.client.zodb import POSException, TransactionRecord
 from raftstorage.ops import supervision
-from raftstorage.ops.ancestry import is_rolled_back, read_position
+from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
 from raftstorage.ops.sites.fencing import (
     NotPrimary,
     fence_after_failover,

@@ -29,11 +29,11 @@ from raftstorage.client.cluster.admin import (
 from raftstorage.client.cluster.blobs import download
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.cluster.times import read_periods
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
-from raftstorage.client.storage.transaction_reader import Event, TransactionReader
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
-from raftstorage.ops.ancestry import describe_lost_change, find_in_backup, find_in_cluster, read_position
 from raftstorage.ops.backups.restore import download_blob, group_transactions
+from raftstorage.ops.connect.ancestry import describe_lost_change, find_in_backup, find_in_cluster, read_position
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name

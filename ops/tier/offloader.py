@@ -19,7 +19,7 @@ from typing import NamedTuple
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
-from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.supervision import report_error
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead

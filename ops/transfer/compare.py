@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any
 
 from BTrees.QQBTree import QQBTree
-from raftstorage.client.storage.gaps import PACKED_STATUSES
+from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
 from raftstorage.ops.inspection.pickle_reader import summarize
 
 from .endpoints import METADATA_FIELDS, Endpoint, last_records, transaction_metadata

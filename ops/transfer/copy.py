@@ -18,9 +18,9 @@ from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.multidb import LIST_REFERENCE_OPCODES
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.pickle_reader import summarize
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto.epochs import Ancestry, Position, compare_epochs
 from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import Z64, next_tid, previous_tid

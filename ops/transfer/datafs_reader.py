@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import google_crc32c
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import Z64, previous_tid
 from ZODB.FileStorage.FileStorage import TransactionRecord, packed_version
 from ZODB.FileStorage.format import (

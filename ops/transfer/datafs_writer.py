@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from raftstorage.client.blobs.layout import detect_layout
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync, sync_directory
 from zc.lockfile import LockError, LockFile

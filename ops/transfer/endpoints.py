@@ -24,17 +24,17 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.connect import open_or_connect
 from raftstorage.client.cluster.filling import require_complete
 from raftstorage.client.cluster.times import copy_periods, read_storage_periods
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
+from raftstorage.client.storage.commit.gaps import end_copy
+from raftstorage.client.storage.commit.tpc import as_bytes, extension_bytes
 from raftstorage.client.storage.errors import zodb_errors
-from raftstorage.client.storage.gaps import end_copy
-from raftstorage.client.storage.tpc import as_bytes, extension_bytes
-from raftstorage.client.storage.transaction_reader import TransactionReader
-from raftstorage.ops.ancestry import may_have_collected, read_position
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.gc_mark import has_backup_mark
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.connect.ancestry import may_have_collected, read_position
+from raftstorage.ops.connect.clusters import open_or_connect
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
-from raftstorage.ops.ancestry import find_in_cluster
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.connect.ancestry import find_in_cluster
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid

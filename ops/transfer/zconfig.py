@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import url2pathname
 
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.util.encoding import EncodingError, decode_text, detect_encoding
 from ZConfig.loader import ConfigLoader
 

@@ -25,7 +25,7 @@ MAY_IMPORT = {
 }
 #: The only client module and function that may import a node (for embedded mode), and the modules it may import.
 EMBEDDED = (
-    "client/cluster/embedded_node.py",
+    "client/cluster/embedded/node.py",
     "_import_node",
     {"raftstorage.node.embedded", "raftstorage.node.embedded.node"},
 )

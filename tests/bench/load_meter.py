@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.storage.readahead import ReadAhead
+from raftstorage.client.storage.read.readahead import ReadAhead
 
 #: The calls of a ZODB connection that count as time in the storage.
 STORAGE_CALLS = (

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import MAX_PART_OBJECTS
 from raftstorage.proto import storage_pb2 as pb

@@ -23,7 +23,7 @@ from typing import Any
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.storage.restore import restore_all
+from raftstorage.client.storage.commit.restore import restore_all
 from raftstorage.proto.tids import tid_to_seconds, timestamp_tid
 from ZODB.BaseStorage import DataRecord, TransactionRecord
 from ZODB.utils import p64

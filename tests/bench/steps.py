@@ -20,8 +20,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.direct import DirectStream
-from raftstorage.client.cluster.local_node import LocalNode
-from raftstorage.client.storage.tpc import ActiveTransaction
+from raftstorage.client.cluster.embedded.local_node import LocalNode
+from raftstorage.client.storage.commit.tpc import ActiveTransaction
 from raftstorage.node.engine.batch import WriteBatch
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.wal import Wal

@@ -12,7 +12,7 @@ import pytest
 import ZODB.tests.util
 from BTrees.tests import testConflict
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage.gaps import end_copy
+from raftstorage.client.storage.commit.gaps import end_copy
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import StorageError
 from ZODB.serialize import referencesf

@@ -8,7 +8,9 @@ from unittest import mock
 
 from raftstorage.client.cluster import blobs as remote_blobs
 from raftstorage.client.routing import payload
-from raftstorage.client.storage import history, restore, snapshot_reader, tpc, transaction_reader, undo
+from raftstorage.client.storage.commit import restore, tpc
+from raftstorage.client.storage.history import reader as history
+from raftstorage.client.storage.history import snapshot_reader, transaction_reader, undo
 from raftstorage.node.transactions import parts
 
 LOW = [

@@ -17,7 +17,7 @@ import pytest
 from persistent import Persistent
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage.gaps import end_copy
+from raftstorage.client.storage.commit.gaps import end_copy
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage

@@ -12,8 +12,8 @@ from typing import Any
 
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.ops.admin import members
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.local import LocalCluster
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 
 from tests.support.commands import COMMAND, ForkedProcess, run_command

@@ -18,7 +18,7 @@ from raftstorage.node.diagnostics.findings import assess_health
 from raftstorage.node.diagnostics.status import MAX_UNCOMMITTED_SECONDS, NodeStatus
 from raftstorage.node.monitoring.metrics import count_spare_voters
 from raftstorage.node.raft.types import Role
-from raftstorage.node.service.admin import AdminService, StatusSources
+from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import StatusReply, StatusRequest
 from raftstorage.proto.tids import tid_to_seconds

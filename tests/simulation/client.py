@@ -19,7 +19,7 @@ from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, 
 from raftstorage.client.routing import retry
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call, Flow
-from raftstorage.client.storage.readahead import records_by_oid, store_in_cache
+from raftstorage.client.storage.read.readahead import records_by_oid, store_in_cache
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 

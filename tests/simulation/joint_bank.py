@@ -213,7 +213,7 @@ class Teller:
         ]
 
     async def _commit(self, works: Sequence[Transaction], *, has_votes: bool, delays: Sequence[float]) -> None:
-        """Commit as `client/storage/tpc.py` does, and record the outcome. Raises as `SimClient.commit` does."""
+        """Commit as the client's `tpc.py` does, and record the outcome. Raises as `SimClient.commit` does."""
         bank, pairs = self._bank, list(zip(self.clients, works, strict=True))
         try:
             voters = await self._vote(works) if has_votes else [""] * len(works)

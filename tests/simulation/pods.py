@@ -22,7 +22,7 @@ from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.process.runtime import EXIT_DIRECTORY
 from raftstorage.node.raft.membership import Member
 from raftstorage.node.raft.types import Message
-from raftstorage.node.service.admin import AdminService, StatusSources
+from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.versions import VERSIONS
 
 from tests.simulation.invariants import InvariantChecker

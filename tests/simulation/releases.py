@@ -20,7 +20,7 @@ from raftstorage.node.datadir import identity
 from raftstorage.node.membership import bootstrap, join
 from raftstorage.node.membership.join import find_members
 from raftstorage.node.raft.types import NotLeader, Role
-from raftstorage.node.service import admin
+from raftstorage.node.service.admin import service as admin
 from raftstorage.proto import admin_pb2 as admin_pb
 from raftstorage.proto import storage_pb2 as pb
 

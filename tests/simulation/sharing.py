@@ -21,8 +21,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster.embedded_node import LEAVE, EmbeddedDirectory
-from raftstorage.client.cluster.embedded_transport import LocalReplicas
+from raftstorage.client.cluster.embedded.node import LEAVE, EmbeddedDirectory
+from raftstorage.client.cluster.embedded.transport import LocalReplicas
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing import retry
 from raftstorage.node.datadir.disk_space import DiskWatcher

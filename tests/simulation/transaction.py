@@ -1,4 +1,4 @@
-"""A simulated client's transaction, built as `client/storage/tpc.py` builds one, but without ZODB."""
+"""A simulated client's transaction, built as `client/storage/commit/tpc.py` builds one, but without ZODB."""
 
 from __future__ import annotations
 

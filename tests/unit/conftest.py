@@ -18,7 +18,7 @@ from raftstorage.client.cluster.loop import LoopRef, run_in_loop, shared_loop
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import Revision
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.service.read_handlers import load_many
+from raftstorage.node.service.reads.handlers import load_many
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.storage_pb2_grpc import StorageServicer, add_StorageServicer_to_server
 from raftstorage.proto.transport import channels

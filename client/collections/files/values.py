@@ -21,7 +21,7 @@ from uuid import UUID
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.index_state import INDEX_STATE_ATTRIBUTES, entries_of, state_of
+from raftstorage.client.objects.records.index_state import INDEX_STATE_ATTRIBUTES, entries_of, state_of
 from raftstorage.proto.util.text import format_count
 
 from ...zodb import POSException

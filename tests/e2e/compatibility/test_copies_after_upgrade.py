@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import pytest
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.ops.ancestry import read_position
-from raftstorage.ops.connect import ClusterConnections
+from raftstorage.ops.connect.ancestry import read_position
+from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import EPOCHS_LEVEL
 

@@ -13,8 +13,8 @@ import google_crc32c
 import pytest
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.ops.admin import members
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.local import ClusterError, LocalCluster, free_ports
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import HISTORY_LEVEL, MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid

@@ -16,7 +16,7 @@ from raftstorage.ops.drills.objects import ROOT_KEY
 from raftstorage.ops.drills.results import Limits
 from raftstorage.ops.drills.runner import Load, run_on_release
 from raftstorage.ops.drills.scenarios import DRILLS
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 from tests.e2e.api_server import ApiServer, Object
 from tests.e2e.charts import parse, template

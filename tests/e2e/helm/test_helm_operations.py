@@ -12,7 +12,7 @@ import pytest
 import yaml
 from raftstorage.ops.drills.kubernetes import Release, parse_target
 from raftstorage.ops.drills.kubernetes_api import KubeApi
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 from tests.e2e.api_server import ApiServer, Object
 from tests.e2e.charts import CHART, Manifests, notes, one, parse, pods_of, run, template

@@ -15,7 +15,7 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
-from raftstorage.ops.connect import ClusterConnections
+from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.local import LocalCluster, free_ports
 from raftstorage.ops.sites.promote import Switchover
 from raftstorage.ops.sites.replicator import Replicator

@@ -70,7 +70,7 @@ def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
         stack.enter_context(mock.patch.object(Catalog, "_call", call_admin))
         stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
         # Send one transaction at a time, so that another step can come between any two.
-        stack.enter_context(mock.patch("raftstorage.client.storage.restore.WINDOW_TRANSACTIONS", 1))
+        stack.enter_context(mock.patch("raftstorage.client.storage.commit.restore.WINDOW_TRANSACTIONS", 1))
         stack.enter_context(world.running())
         stack.enter_context(programs.in_simulation())
         # The warning about a backup set names the temporary directory, which would change the digest.

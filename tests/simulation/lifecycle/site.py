@@ -16,9 +16,9 @@ from raftstorage.node.datadir.startup import applied_membership
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service import shared
-from raftstorage.node.service.catalog import CatalogAdmin
+from raftstorage.node.service.admin.catalog import CatalogAdmin
+from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.router import StorageRouter
-from raftstorage.node.service.tier_reader import TierReader
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.proto.databases import is_default_name, join_database
 

@@ -18,7 +18,7 @@ from raftstorage.node.membership.bootstrap import (
 from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.replica.state import DriverView
-from raftstorage.node.service.admin import AdminService
+from raftstorage.node.service.admin.service import AdminService
 
 TIMEOUT_SECONDS = 60.0
 

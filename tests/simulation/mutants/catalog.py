@@ -20,7 +20,7 @@ from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, HardState
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.service.reads import ReadScheduler
+from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.node.transactions import coordinator, errors
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.oids import OidAllocator

@@ -15,8 +15,8 @@ from raftstorage.node.engine.epochs import Epochs
 from raftstorage.node.engine.gaps import Gaps
 from raftstorage.node.engine.pack import Packs
 from raftstorage.node.pack.packer import Packer
-from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups import restore, source_site
+from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.ops.sites import replicator, sources
 from raftstorage.proto.epochs import Position, compare
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster.embedded_node import EmbeddedDirectory
+from raftstorage.client.cluster.embedded.node import EmbeddedDirectory
 from raftstorage.node.embedded import daemon, node, ownership
 from raftstorage.node.embedded.ownership import ClientTracker
 

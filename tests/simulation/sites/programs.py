@@ -22,8 +22,8 @@ from unittest import mock
 from greenlet import getcurrent
 from raftstorage.client.cluster import loop, replicas, session
 from raftstorage.client.cluster import metrics as metrics_module
-from raftstorage.ops import terminal
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output import terminal
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.util.threads import shared_lock
 

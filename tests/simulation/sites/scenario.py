@@ -13,7 +13,9 @@ from unittest import mock
 
 from raftstorage.client.blobs import cache
 from raftstorage.client.routing import payload
-from raftstorage.client.storage import blob_staging, oids, restore, transaction_reader
+from raftstorage.client.storage import blob_staging, oids
+from raftstorage.client.storage.commit import restore
+from raftstorage.client.storage.history import transaction_reader
 from raftstorage.ops.sites import replicator
 
 from tests.simulation.node import PACK_WAIT_SECONDS

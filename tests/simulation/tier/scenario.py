@@ -15,12 +15,12 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.client.blobs import cache
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.storage import blob_staging
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.service import shared
-from raftstorage.node.service.tier_reader import Done, TierReader
-from raftstorage.ops.errors import CommandError
+from raftstorage.node.service.reads.tier_reader import Done, TierReader
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.tier import offloader, sweep
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.ops.tier.offloader import Offloader, Settings

@@ -11,7 +11,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.storage.reservations import holds_reservation
+from raftstorage.client.storage.commit.reservations import holds_reservation
 from ZODB.POSException import ConflictError
 
 from tests.support.in_process import Nodes

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.node.main import EXIT_OPTIONS, main
-from raftstorage.proto.node_settings import expand_units
+from raftstorage.proto.settings.node_settings import expand_units
 
 
 def test_sizes_and_durations_may_have_units() -> None:

@@ -14,20 +14,21 @@ from typing import Any
 import pytest
 from raftstorage.client import BlobDamaged, ClientDisconnected, StorageBusy
 from raftstorage.client.cluster import Call
-from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.node.service import tier, tier_reader
-from raftstorage.ops.connect import ClusterConnections
+from raftstorage.node.service import tier
+from raftstorage.node.service.reads import tier_reader
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.sites.promote import new_takeover_id, switch_over
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import NodeCannotRead, TierError
 from raftstorage.ops.tier.offloader import Offloader, Settings
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.settings.upkeep import TRUSTED_TIME_VARIABLE
 from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Refused, StoreError, Unavailable
 from raftstorage.proto.tier import owner_key
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
-from raftstorage.proto.upkeep import TRUSTED_TIME_VARIABLE
 from ZODB.POSException import StorageError
 
 from tests.support.blob_tier import Site, run

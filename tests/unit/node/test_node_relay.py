@@ -19,10 +19,10 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import session
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify
 from raftstorage.ops.admin.members import change_members, list_members
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto import admin_pb2, admin_pb2_grpc

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 import typer.main
-from raftstorage.client.cluster.embedded_node import embedded_directory
+from raftstorage.client.cluster.embedded.node import embedded_directory
 from raftstorage.node.main import build_options
 from raftstorage.node.options import NodeOptions
 from raftstorage.ops.cli import app
-from raftstorage.proto.node_flags import node_command
-from raftstorage.proto.node_settings import SettingsError, apply_settings
+from raftstorage.proto.settings.node_flags import node_command
+from raftstorage.proto.settings.node_settings import SettingsError, apply_settings
 
 CONFIG = """# Zürich
 id = 1

@@ -13,8 +13,9 @@ import pytest
 from raftstorage.client.routing.blobs import PIECE_BYTES
 from raftstorage.node.rpc import limits
 from raftstorage.node.rpc.server import ServerCall
-from raftstorage.node.service import read_handlers, reads
 from raftstorage.node.service import server as node_server
+from raftstorage.node.service.reads import handlers as read_handlers
+from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.tls import client_access
 from ZODB.blob import Blob

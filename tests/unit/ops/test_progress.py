@@ -11,9 +11,9 @@ import pytest
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.ops import progress
 from raftstorage.ops.cli import app
 from raftstorage.ops.inspection import log
+from raftstorage.ops.output import progress
 from rich.console import Console
 from typer.testing import CliRunner
 

@@ -14,7 +14,7 @@ import typer
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.cli import app
-from raftstorage.ops.terminal import EXIT_BROKEN_PIPE, cli_command, echo
+from raftstorage.ops.output.terminal import EXIT_BROKEN_PIPE, cli_command, echo
 from typer.testing import CliRunner
 
 USER, NOTE = "/acl Zoë 森", "/straße\nsecond\tline"

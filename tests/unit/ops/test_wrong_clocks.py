@@ -24,13 +24,13 @@ from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.times import read_periods
-from raftstorage.node.service.periods import PeriodRecorder
+from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.periods import MAX_PERIODS, WrongPeriod, merge_periods
+from raftstorage.proto.settings.upkeep import TRUSTED_TIME_VARIABLE
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, timestamp_tid
-from raftstorage.proto.upkeep import TRUSTED_TIME_VARIABLE
 from typer.testing import CliRunner
 
 from tests.support.in_process import Nodes
@@ -102,9 +102,9 @@ def build(directory: Path, state: str, monkeypatch: pytest.MonkeyPatch, step: fl
         assert is_recorded.wait(30)
 
     monkeypatch.setattr(PeriodRecorder, "find_change", observe)
-    monkeypatch.setattr("raftstorage.node.service.periods.CHECK_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr("raftstorage.node.service.writes.periods.CHECK_INTERVAL_SECONDS", 0)
     if step < MAX_CLOCK_SKEW_SECONDS:  # only the errors then look like steps
-        monkeypatch.setattr("raftstorage.node.service.periods.MIN_STEP_SECONDS", MAX_CLOCK_SKEW_SECONDS)
+        monkeypatch.setattr("raftstorage.node.service.writes.periods.MIN_STEP_SECONDS", MAX_CLOCK_SKEW_SECONDS)
     with closing(Nodes(directory, count=1)) as nodes, open_database(nodes.addresses) as db:
         for value, error in enumerate(errors, 1):
             set_clock(real + value * step + error)

@@ -26,7 +26,8 @@ from raftstorage.client.collections import (
     one_of,
     starts_with,
 )
-from raftstorage.client.objects import implicit_flush, index_update
+from raftstorage.client.objects.changes import implicit_flush
+from raftstorage.client.objects.indexes import update as index_update
 from raftstorage.client.zodb import TransactionMetaData
 
 from tests.e2e.objects.differential.journal import COLUMNS, Journal

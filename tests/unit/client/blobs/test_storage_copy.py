@@ -18,7 +18,8 @@ import ZODB.POSException as E
 import zope.interface
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage import blob_staging, restore
+from raftstorage.client.storage import blob_staging
+from raftstorage.client.storage.commit import restore
 from raftstorage.client.storage.storage import ClientStorage as Storage
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from ZODB.blob import Blob, copyTransactionsFromTo, is_blob_record

@@ -17,8 +17,8 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, Database, UndoError
 from raftstorage.client.collections import Collection, NotUnique, StillReferred, each, nocase
-from raftstorage.client.collections.repair import rebuild
-from raftstorage.client.objects.index_state import entries_of
+from raftstorage.client.collections.indexing.repair import rebuild
+from raftstorage.client.objects.records.index_state import entries_of
 from ZODB.POSException import POSKeyError
 
 from tests.unit.client.collections.library import Author, Book

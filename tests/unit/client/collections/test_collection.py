@@ -21,7 +21,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ConflictError, Database, UndoError
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, NotUnique, StillReferred, each
-from raftstorage.client.objects.index_state import INDEXED, set_index_state
+from raftstorage.client.objects.records.index_state import INDEXED, set_index_state
 from ZODB.FileStorage import FileStorage
 
 from tests.unit.client.collections.library import Author, Book
@@ -283,7 +283,7 @@ def test_program_without_the_class_maintains_the_indexes(db_address: str, monkey
 
 
 def every_id(connection: Any) -> list[bytes]:
-    from raftstorage.client.storage.prefetch import prefetch_by_depth
+    from raftstorage.client.storage.read.prefetch import prefetch_by_depth
 
     return prefetch_by_depth(connection, b"\0" * 8, 20)
 

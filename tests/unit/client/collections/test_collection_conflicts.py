@@ -18,7 +18,8 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, Database
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, StillReferred, each, repair
+from raftstorage.client.collections import Collection, StillReferred, each
+from raftstorage.client.collections.indexing import repair
 from ZODB.POSException import InvalidObjectReference
 
 from tests.unit.client.collections.library import Author, Book

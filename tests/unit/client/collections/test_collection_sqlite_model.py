@@ -24,15 +24,14 @@ from raftstorage.client.collections import (
     auto,
     below,
     between,
-    composite,
     each,
     nocase,
     not_,
     one_of,
-    ordering,
     starts_with,
 )
 from raftstorage.client.collections.index_trees import Entries
+from raftstorage.client.collections.query import composite, ordering
 
 MEMBERS = 3 * Entries.max_leaf_size
 #: Berlin repeats an hour on the second day.

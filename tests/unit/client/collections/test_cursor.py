@@ -7,7 +7,7 @@ import transaction
 from raftstorage.client import open as open_database
 from raftstorage.client import open_async
 from raftstorage.client.collections import Collection, at_least, scan
-from raftstorage.client.collections.cursor import Cursor
+from raftstorage.client.collections.query.cursor import Cursor
 
 from tests.unit.client.collections.library import Book
 

@@ -6,7 +6,8 @@ import pytest
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, UndoError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, NotUnique, auto, each, nocase, repair
+from raftstorage.client.collections import Collection, NotUnique, auto, each, nocase
+from raftstorage.client.collections.indexing import repair
 
 from tests.unit.client.collections.invoices import Thing
 

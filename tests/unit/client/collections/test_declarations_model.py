@@ -4,8 +4,8 @@ from itertools import repeat
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import repair
 from raftstorage.client.collections.index_trees import Entries, Uniques
+from raftstorage.client.collections.indexing import repair
 
 from tests.unit.client.collections.random_changes import Library
 

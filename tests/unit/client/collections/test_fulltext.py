@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, below, collection, fulltext
+from raftstorage.client.collections import Collection, below, collection
 from raftstorage.client.collections.index_trees import Words
-from raftstorage.client.collections.tokenizer import word_weights, words
+from raftstorage.client.collections.query import fulltext
+from raftstorage.client.collections.text.tokenizer import word_weights, words
 
 from tests.unit.client.collections.library import Book
 

@@ -13,7 +13,7 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, InvalidFile, each, load_jsonl
-from raftstorage.client.objects import index_update
+from raftstorage.client.objects.indexes import update as index_update
 from raftstorage.client.zodb import POSException
 
 from tests.unit.client.collections.invoices import Thing

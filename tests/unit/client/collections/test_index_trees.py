@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 from raftstorage.client.collections.index_trees import WordLeaf
-from raftstorage.client.objects.index_state import pack_text_leaf, unpack_text_leaf
+from raftstorage.client.objects.records.index_state import pack_text_leaf, unpack_text_leaf
 from raftstorage.ops.browser.btrees import own_items
 
 ENTRIES = {("at", 7): 1, ("at", 2**40): 255, ("本", 7): 80}

@@ -7,7 +7,8 @@ import transaction
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError, UndoError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, StillReferred, each, maintenance
+from raftstorage.client.collections import Collection, StillReferred, each
+from raftstorage.client.collections.indexing import maintenance
 
 from tests.unit.client.collections.invoices import Thing
 

@@ -9,16 +9,14 @@ from persistent.list import PersistentList
 from raftstorage.client.collections import (
     Collection,
     StillReferred,
-    accumulators,
     below,
-    columns,
-    deletion,
     dump_csv,
     dump_jsonl,
     each,
     nocase,
     unloading,
 )
+from raftstorage.client.collections.query import accumulators, columns, deletion
 
 from tests.unit.client.collections.invoices import Thing
 

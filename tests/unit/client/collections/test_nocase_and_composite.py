@@ -18,7 +18,7 @@ from raftstorage.client.collections import (
     one_of,
     starts_with,
 )
-from raftstorage.client.collections.collation import collation_key
+from raftstorage.client.collections.text.collation import collation_key
 from raftstorage.client.zodb import POSException
 
 from tests.unit.client.collections.invoices import Customer, Invoice, Thing

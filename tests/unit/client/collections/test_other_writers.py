@@ -7,8 +7,9 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, ConflictError, UndoError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, each, maintenance
-from raftstorage.client.objects.index_audit import IndexMismatch
+from raftstorage.client.collections import Collection, each
+from raftstorage.client.collections.indexing import maintenance
+from raftstorage.client.objects.indexes.audit import IndexMismatch
 from zc.zlibstorage import ZlibStorage
 from ZODB.FileStorage import FileStorage
 

@@ -9,7 +9,8 @@ from decimal import Decimal
 from uuid import UUID
 
 import pytest
-from raftstorage.client.collections import Collection, InvalidCursor, nocase, pages
+from raftstorage.client.collections import Collection, InvalidCursor, nocase
+from raftstorage.client.collections.query import pages
 
 from tests.unit.client.collections.invoices import Status, Thing
 

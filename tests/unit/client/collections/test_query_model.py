@@ -17,13 +17,11 @@ from raftstorage.client.collections import (  # fmt: skip
     at_most,
     below,
     between,
-    composite,
     each,
     one_of,
-    ordering,
-    planner,
     starts_with,
 )
+from raftstorage.client.collections.query import composite, ordering, planner  # fmt: skip
 from raftstorage.client.collections.sort_keys import sort_key
 
 from tests.unit.client.collections.library import Author, Book

@@ -7,7 +7,8 @@ from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.client.collections import Collection, StillReferred, repair
+from raftstorage.client.collections import Collection, StillReferred
+from raftstorage.client.collections.indexing import repair
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place import restore_in_place
 from raftstorage.ops.backups.writer import back_up

@@ -3,8 +3,11 @@
 import sys
 
 import pytest
-from raftstorage.client.collections import collection, deletion, repair, unloading
-from raftstorage.client.objects import change_watcher, implicit_flush, index_update
+from raftstorage.client.collections import collection, unloading
+from raftstorage.client.collections.indexing import repair
+from raftstorage.client.collections.query import deletion
+from raftstorage.client.objects.changes import change_watcher, implicit_flush
+from raftstorage.client.objects.indexes import update as index_update
 
 THRESHOLDS = (
     (index_update, "MAX_UNFLUSHED_CHANGES"),

@@ -17,7 +17,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ChangesLost, ClientDisconnected
 from raftstorage.client import open as open_database
 from raftstorage.client.objects import change_feed
-from raftstorage.client.storage import transaction_reader
+from raftstorage.client.storage.history import transaction_reader
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage

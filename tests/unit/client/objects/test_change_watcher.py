@@ -9,8 +9,9 @@ import transaction
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, collection, cursor, each
-from raftstorage.client.objects import change_watcher
+from raftstorage.client.collections import Collection, collection, each
+from raftstorage.client.collections.query import cursor
+from raftstorage.client.objects.changes import change_watcher
 
 from tests.unit.client.collections.library import Book
 

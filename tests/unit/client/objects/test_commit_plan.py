@@ -15,9 +15,10 @@ from persistent.mapping import PersistentMapping
 from persistent.wref import WeakRef
 from raftstorage.client import CannotBeStored, ConflictError, StateLoadError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, maintenance
-from raftstorage.client.objects import revert
+from raftstorage.client.collections import Collection
+from raftstorage.client.collections.indexing import maintenance
 from raftstorage.client.objects.export import END
+from raftstorage.client.objects.history import revert
 from ZODB.POSException import InvalidObjectReference, POSError, StorageError
 
 from tests.unit.client.collections.library import Book

@@ -14,7 +14,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage, MemoryStorage, RevertRefused
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, each
-from raftstorage.client.storage.prefetch import resolve_path
+from raftstorage.client.storage.read.prefetch import resolve_path
 from raftstorage.ops.cli import app
 from raftstorage.proto.tids import format_tid_time
 from typer.testing import CliRunner

@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftstorage.client.objects.classes import ClassResolver
+from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.strict import find_difference, try_pickle, try_unpickle
 
 from tests.unit.client.objects.sample_classes import Plain

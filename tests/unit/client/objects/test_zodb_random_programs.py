@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 import ZODB
 from raftstorage.client import open as open_database
-from raftstorage.client.objects.commit_plan import CommitPlan
-from raftstorage.client.objects.field_defaults import DefaultJar
+from raftstorage.client.objects.changes.commit_plan import CommitPlan
+from raftstorage.client.objects.records.field_defaults import DefaultJar
 from raftstorage.client.objects.transaction import TransactionChanges
 
 from tests.unit.client.objects.random_programs import run_program

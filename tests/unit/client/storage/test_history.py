@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage import history
-from raftstorage.node.service import read_handlers
+from raftstorage.client.storage.history import reader as history
+from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64, z64
 

@@ -30,7 +30,7 @@ from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster import cluster
 from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, NoSuchDatabase
-from raftstorage.client.storage import joint, tpc
+from raftstorage.client.storage.commit import joint, tpc
 from raftstorage.client.storage.errors import InvalidRequest
 from raftstorage.node.engine.blobs import Blobs, MissingUpload
 from raftstorage.node.pack.packer import Packer

@@ -49,7 +49,7 @@ import threading
 thread = threading.Thread(target=shop.db.lastTransaction)
 thread.start()
 thread.join()
-sys.kept = thread, sys.modules["raftstorage.client.storage.waiting_threads"]
+sys.kept = thread, sys.modules["raftstorage.client.storage.commit.waiting_threads"]
 print("closed")
 """,
 }

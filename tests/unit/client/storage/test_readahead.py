@@ -22,8 +22,8 @@ from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.session import Connection
 from raftstorage.client.routing import retry
 from raftstorage.client.routing.balancer import ReplicaTable
-from raftstorage.client.storage import readahead, referrers
 from raftstorage.client.storage.errors import ClientDisconnected
+from raftstorage.client.storage.read import readahead, referrers
 from raftstorage.node.service.validation import MAX_LOAD_MANY_OIDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid

@@ -18,9 +18,9 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, open_async
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.objects.index_state import INDEX_MODULE
-from raftstorage.client.storage import waiting_threads
-from raftstorage.client.storage.tpc import SELF_RESOLVING_MODULES
+from raftstorage.client.objects.records.index_state import INDEX_MODULE
+from raftstorage.client.storage.commit import waiting_threads
+from raftstorage.client.storage.commit.tpc import SELF_RESOLVING_MODULES
 from raftstorage.ops.admin.status import as_json, query_cluster
 from zc.zlibstorage import ZlibStorage
 from ZODB.POSException import ConflictError, StorageTransactionError
@@ -205,7 +205,7 @@ def test_vote_that_cannot_wait_overrides(site, api, reason):
 @pytest.mark.parametrize("reason", ["option", "late", "no begin"])
 def test_nothing_is_reserved(site, api, reason, monkeypatch):
     if reason == "late":
-        monkeypatch.setattr("raftstorage.client.storage.reservations.RETRY_WINDOW_SECONDS", -1)
+        monkeypatch.setattr("raftstorage.client.storage.commit.reservations.RETRY_WINDOW_SECONDS", -1)
     db, manager = site.open(api, reservations=reason != "option"), transaction.TransactionManager()
     connection = connect(db, manager)
     lose(db, manager, connection)
@@ -265,7 +265,7 @@ def test_retry_reserves_in_all_its_databases(site, api):
 def test_interrupted_wait_leaves_the_storage_usable(site, api):
     db = site.open(api)
     manager, connection = begin_retry(db)
-    with mock.patch("raftstorage.client.storage.reservations.reserve_flow", side_effect=KeyboardInterrupt):
+    with mock.patch("raftstorage.client.storage.commit.reservations.reserve_flow", side_effect=KeyboardInterrupt):
         assert isinstance(site.in_thread(increment, db).exception(), KeyboardInterrupt)
     connection.root()["a"]["n"] += 1
     manager.commit()

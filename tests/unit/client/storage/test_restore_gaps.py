@@ -10,8 +10,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin
-from raftstorage.client.storage.gaps import end_copy
-from raftstorage.client.storage.transaction_reader import CommittedTransaction
+from raftstorage.client.storage.commit.gaps import end_copy
+from raftstorage.client.storage.history.transaction_reader import CommittedTransaction
 from raftstorage.ops.backups import writer
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id
 from raftstorage.ops.sites.replicator import Replicator
@@ -132,7 +132,7 @@ def test_a_secondary_site_is_unusable_inside_a_gap(tmp_path, is_packed_meanwhile
 
 
 def test_a_backup_cannot_restore_a_segment_that_ends_inside_a_gap(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftstorage.client.storage.transaction_reader.PAGE_BYTES", 1)
+    monkeypatch.setattr("raftstorage.client.storage.history.transaction_reader.PAGE_BYTES", 1)
     monkeypatch.setattr(writer, "MAX_SEGMENT_SECONDS", 0.0)
     with closing(ClientStorage(f"embedded:{tmp_path}/source")) as storage:
         storage.copyTransactionsFrom(source("  ppp "))

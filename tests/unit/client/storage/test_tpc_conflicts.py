@@ -10,7 +10,7 @@ import ZODB.POSException as E
 from persistent import Persistent
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.storage import tpc
+from raftstorage.client.storage.commit import tpc
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle

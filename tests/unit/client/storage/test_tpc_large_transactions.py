@@ -12,7 +12,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.routing.payload import LargeBody, Record, SpooledRecords, make_body
-from raftstorage.client.storage import restore, tpc, transaction_reader
+from raftstorage.client.storage.commit import restore, tpc
+from raftstorage.client.storage.history import transaction_reader
 from raftstorage.node.transactions import parts
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid

@@ -9,8 +9,8 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.storage import transaction_reader
-from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.client.storage.history import transaction_reader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64

@@ -148,7 +148,7 @@ class Site:
 @pytest.fixture
 def site(request, tmp_path, event, monkeypatch):
     monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
-    monkeypatch.setattr("raftstorage.client.storage.waiting_threads.STALL_SECONDS", 600)
+    monkeypatch.setattr("raftstorage.client.storage.commit.waiting_threads.STALL_SECONDS", 600)
     if event.startswith("rollback"):
         with contextlib.closing(Nodes(tmp_path, count=1, **OPTIONS)) as nodes:
             nodes.wait_for_features()

@@ -14,7 +14,7 @@ import ZODB
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.errors import PackedAway
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from ZODB import POSException, interfaces
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage

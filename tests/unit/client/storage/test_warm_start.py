@@ -8,11 +8,11 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.storage import warm_start
+from raftstorage.client.storage.read import warm_start
 from raftstorage.ops.admin.pack_preview import preview_pack
 from raftstorage.ops.browser.source import open_read_only
 from raftstorage.ops.commands import revert
-from raftstorage.ops.connect import open_client, open_objects
+from raftstorage.ops.connect.storages import open_client, open_objects
 from raftstorage.ops.drills.writer import open_storage
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint
 from raftstorage.proto import MAX_SIBLINGS, MAX_WARM_OIDS

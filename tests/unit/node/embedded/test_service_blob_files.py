@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.blobs import download
-from raftstorage.client.cluster.local_node import LocalNode
+from raftstorage.client.cluster.embedded.local_node import LocalNode
 from raftstorage.client.errors import BlobDamaged
 from raftstorage.node.datadir import startup
 from raftstorage.node.datadir.identity import NodeDirectory

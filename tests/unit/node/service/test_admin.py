@@ -15,8 +15,8 @@ from raftstorage.node.membership.join import JoiningService
 from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.raft.membership import Change, Member
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.service import admin
-from raftstorage.node.service.admin import AdminService, StatusSources
+from raftstorage.node.service.admin import service as admin
+from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc

@@ -12,8 +12,8 @@ from typing import Any
 
 import grpc
 import pytest
-from raftstorage.node.service import admin
-from raftstorage.node.service.admin import Verifier, VerifyError
+from raftstorage.node.service.admin import service as admin
+from raftstorage.node.service.admin.service import Verifier, VerifyError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2
 

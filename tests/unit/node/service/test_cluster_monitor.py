@@ -13,8 +13,8 @@ import grpc
 import grpc.aio
 import pytest
 from raftstorage.node.diagnostics.overview import HIDDEN_ADDRESS
-from raftstorage.node.service import cluster_monitor
-from raftstorage.node.service.cluster_monitor import ClusterMonitor
+from raftstorage.node.service.admin import cluster_monitor
+from raftstorage.node.service.admin.cluster_monitor import ClusterMonitor
 from raftstorage.proto import admin_pb2 as pb
 
 MEMBERS = {1: "n1:7441", 2: "n2:7441", 3: "n3:7441"}

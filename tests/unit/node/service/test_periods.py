@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from raftstorage.node.engine.periods import apply_periods, list_periods
 from raftstorage.node.peers.clock import ClockReport
-from raftstorage.node.service.periods import PeriodRecorder
+from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.periods import AmbiguousTime, Periods, decode_periods, time_to_tid, update_periods
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid

@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 from raftstorage.node.engine.types import EngineError
-from raftstorage.node.service import read_handlers
-from raftstorage.node.service.reads import ReadScheduler
+from raftstorage.node.service.reads import handlers as read_handlers
+from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine

@@ -6,7 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from raftstorage.node.service import read_handlers, reads
+from raftstorage.node.service.reads import handlers as read_handlers
+from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.storage import SessionLimits
 from raftstorage.proto import storage_pb2 as pb

@@ -13,7 +13,7 @@ from raftstorage.node.engine.types import Z64
 from raftstorage.node.pack.scheduler import SLICE_SECONDS
 from raftstorage.node.raft.types import NotLeader, Role
 from raftstorage.node.service import requests, storage
-from raftstorage.node.service.read_handlers import LARGE_RECORD_BYTES
+from raftstorage.node.service.reads.handlers import LARGE_RECORD_BYTES
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from raftstorage.node.replica.admission import Amount
-from raftstorage.node.service import tier_reader
-from raftstorage.node.service.tier_reader import (
+from raftstorage.node.service.reads import tier_reader
+from raftstorage.node.service.reads.tier_reader import (
     MAX_THREADS,
     MAX_WAITING,
     ObjectUnavailable,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftstorage.node.service.warm_list import MAX_COUNTED_OIDS, WarmList, WarmListFiles
+from raftstorage.node.service.reads.warm_list import MAX_COUNTED_OIDS, WarmList, WarmListFiles
 from raftstorage.proto import MAX_WARM_OIDS
 
 

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.budgets import Budget
-from raftstorage.node.service.reservations import check_reserve
+from raftstorage.node.service.writes.reservations import check_reserve
 from raftstorage.node.transactions import reservations
 from raftstorage.node.transactions.locks import LockTable
 from raftstorage.node.transactions.pending import LockRequest

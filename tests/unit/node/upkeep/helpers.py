@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from raftstorage.node.upkeep.options import UpkeepOptions
-from raftstorage.proto.node_flags import NodeFlags
+from raftstorage.proto.settings.node_flags import NodeFlags
 
 
 def upkeep(**flags):

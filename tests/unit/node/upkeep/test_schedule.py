@@ -14,7 +14,7 @@ from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule
 from raftstorage.ops.backups.prune import prune
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.proto.admin_pb2 import UpkeepState
-from raftstorage.proto.retention import parse_retention
+from raftstorage.proto.settings.retention import parse_retention
 
 from tests.unit.node.upkeep.helpers import upkeep
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime

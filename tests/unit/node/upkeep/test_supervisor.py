@@ -17,7 +17,7 @@ from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.node.node import Node
-from raftstorage.node.service.cluster_monitor import REQUEST
+from raftstorage.node.service.admin.cluster_monitor import REQUEST
 from raftstorage.node.upkeep import facts, members, runner, supervisor
 from raftstorage.node.upkeep.schedule import JOBS, Schedule
 from raftstorage.ops.cli import app

@@ -8,9 +8,9 @@ import pytest
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.overview import NO_VALUE, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus
-from raftstorage.node.service.cluster_monitor import _redact
+from raftstorage.node.service.admin.cluster_monitor import _redact
 from raftstorage.ops.admin.status import StatusClient, print_findings
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import seconds_to_tid

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftstorage.client import Blob, Database
-from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 
 

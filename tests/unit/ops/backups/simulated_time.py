@@ -10,7 +10,8 @@ from types import SimpleNamespace
 from raftstorage.node.embedded import service
 from raftstorage.node.monitoring import activity
 from raftstorage.node.peers import clock
-from raftstorage.node.service import periods, storage
+from raftstorage.node.service import storage
+from raftstorage.node.service.writes import periods
 
 DAY = 86400
 

@@ -18,11 +18,11 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.ops.backups import cuts
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto.tids import Z64, timestamp_tid
 
 from tests.support.in_process import Nodes

@@ -13,8 +13,8 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup import segment
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.ops.backups import set_job
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE

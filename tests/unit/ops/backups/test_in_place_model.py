@@ -19,10 +19,10 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
-from raftstorage.client.objects.history import undo_id
+from raftstorage.client.objects.history.entries import undo_id
 from raftstorage.ops.backups import in_place, in_place_plan
 from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto import MAX_PART_BYTES
 from raftstorage.proto.tids import Z64
 from ZODB.Connection import TransactionMetaData

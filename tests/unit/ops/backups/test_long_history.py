@@ -12,7 +12,6 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
 from raftstorage.client.backup.stores import DirectoryStore, Missing, Refused
 from raftstorage.client.cluster.admin import list_subscriptions
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.ops.backups import cleanup, compaction, job
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
 from raftstorage.ops.backups.cuts import Cut, CutEntry, CutFiles
@@ -20,6 +19,7 @@ from raftstorage.ops.backups.in_place import restore_in_place
 from raftstorage.ops.backups.job import FilesLost, start_backup_job
 from raftstorage.ops.backups.restore import restore_into
 from raftstorage.ops.backups.verify import verify
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, timestamp_tid
 from ZODB.Connection import TransactionMetaData

@@ -12,7 +12,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup import manifest as module
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
-from raftstorage.node.service.subscriptions import SubscriptionHandlers
+from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner

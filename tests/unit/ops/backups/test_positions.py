@@ -11,10 +11,10 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive, NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError, Unavailable
-from raftstorage.ops.ancestry import read_position
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cuts import Cut, CutEntry
+from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.tids import Z64, timestamp_tid
 

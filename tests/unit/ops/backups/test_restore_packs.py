@@ -49,7 +49,7 @@ def test_a_restore_does_not_resume_after_garbage_collection(tmp_path, collect):
 
 def test_a_restore_notices_garbage_collection(tmp_path, monkeypatch):
     """Older nodes do not refuse it, and neither do newer nodes after an operator's `end-copy`."""
-    monkeypatch.setattr("raftstorage.client.storage.restore.WINDOW_TRANSACTIONS", 1)
+    monkeypatch.setattr("raftstorage.client.storage.commit.restore.WINDOW_TRANSACTIONS", 1)
     archive, tid = save_history(tmp_path)
 
     def pack(*_):

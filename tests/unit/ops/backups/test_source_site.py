@@ -13,7 +13,7 @@ from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import PackEvent
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import list_subscriptions, unsubscribe
-from raftstorage.node.service.subscriptions import SubscriptionHandlers
+from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.ops.backups import source_site
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over

@@ -14,7 +14,7 @@ from raftstorage.node.rpc.x509 import RevocationList, certificate_id
 from raftstorage.ops.certificates import authority
 from raftstorage.ops.certificates import authority as workshop_module
 from raftstorage.ops.certificates.authority import Authority
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.transport.tls import TlsFiles
 
 NOW = datetime.datetime.now(datetime.UTC).replace(microsecond=0)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.ops.cli import app
-from raftstorage.proto.node_flags import node_command
+from raftstorage.proto.settings.node_flags import node_command
 from typer.testing import CliRunner
 
 

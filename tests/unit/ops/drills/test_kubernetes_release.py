@@ -9,7 +9,7 @@ import pytest
 from raftstorage.ops.drills.kubernetes import Release
 from raftstorage.ops.drills.kubernetes_api import KubeApi, Object
 from raftstorage.ops.drills.target import Fault
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 SCHEDULER = 'persistentvolumeclaim "data-demo-0" not found'
 

@@ -12,7 +12,7 @@ from raftstorage.ops.cli import app
 from raftstorage.ops.drills.local import LocalSite
 from raftstorage.ops.drills.scenarios import DRILLS
 from raftstorage.ops.drills.target import ClusterState, Fault
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from typer.testing import CliRunner
 
 BY_NAME = {drill.name: drill for drill in DRILLS}

@@ -197,7 +197,7 @@ def test_sparkline_spans_minimum_to_maximum() -> None:
 def test_plot_is_written(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     from raftstorage.ops.drills.soak_plot import plot
-    from raftstorage.ops.errors import CommandError
+    from raftstorage.ops.output.errors import CommandError
 
     found = report(series("rss", growing(0.2 * MIB)), series("commit p50", growing(0), "all writers"))
     plot(found, [60.0, 120.0], tmp_path / "soak.svg")

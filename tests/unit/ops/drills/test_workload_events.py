@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.ops.drills.workload import Writers
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 
 
 def test_unreadable_event_fails_the_drill(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from raftstorage.ops.drills import workload
 from raftstorage.ops.drills.objects import ROOT_KEY, Mark, Slot
 from raftstorage.ops.drills.workload import find_marks, prepare_database
 from raftstorage.ops.drills.writer import MARK_PREFIX
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from ZODB.FileStorage import FileStorage
 
 ONE, TWO = "1" * 32, "2" * 32

@@ -10,11 +10,11 @@ from contextlib import closing, suppress
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.collections.files.jsonl import dump_jsonl
-from raftstorage.client.objects.classes import ClassResolver
-from raftstorage.client.objects.serialize import Unpickler
-from raftstorage.ops.errors import CommandError
+from raftstorage.client.objects.records.classes import ClassResolver
+from raftstorage.client.objects.records.serialize import Unpickler
 from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.ops.inspection.undo import undo
+from raftstorage.ops.output.errors import CommandError
 from ZODB.broken import Broken
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64, z64

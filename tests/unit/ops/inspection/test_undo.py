@@ -12,8 +12,8 @@ from persistent import Persistent
 from raftstorage.client import ClientStorage, UndoError
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, each
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.undo import UndoResult, undo
+from raftstorage.ops.output.errors import CommandError
 
 
 class Book(Persistent):

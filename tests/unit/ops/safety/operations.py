@@ -11,8 +11,8 @@ from pathlib import Path
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.storage.in_place import RESTORE_MARK
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.in_place import RESTORE_MARK
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.sources import open_backup_source

@@ -12,10 +12,10 @@ from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.storage.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.tids import Z64

@@ -17,10 +17,10 @@ from raftstorage.client.cluster.admin import (
     set_site_role,
     subscribe,
 )
-from raftstorage.client.storage.tpc import NEW_ROOT
+from raftstorage.client.storage.commit.tpc import NEW_ROOT
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.commands.sites import _promote_secondary
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites import promote as promote_module
 from raftstorage.ops.sites.fencing import NotPrimary, addresses_of
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
 from raftstorage.client.errors import AccessDenied
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.follow_all import ClusterFollower
 from raftstorage.ops.sites.pairing import SiteDatabase
 from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary

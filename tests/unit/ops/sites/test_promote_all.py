@@ -13,8 +13,8 @@ from raftstorage.client.cluster.admin import get_site_role, set_site_role
 from raftstorage.client.cluster.filling import begin_filling
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.commands.sites import _promote_database
-from raftstorage.ops.connect import ClusterConnections
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.connect.storages import ClusterConnections
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.promote_all import ClusterPromotion
 from raftstorage.ops.sites.replicator import Replicator

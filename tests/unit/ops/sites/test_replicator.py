@@ -11,9 +11,9 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.storage import transaction_reader
-from raftstorage.client.storage.tpc import NEW_ROOT
-from raftstorage.client.storage.transaction_reader import CommittedTransaction, TransactionReader
+from raftstorage.client.storage.commit.tpc import NEW_ROOT
+from raftstorage.client.storage.history import transaction_reader
+from raftstorage.client.storage.history.transaction_reader import CommittedTransaction, TransactionReader
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.proto import SOURCE_SWITCH_LEVEL
 from raftstorage.proto.epochs import Ancestry

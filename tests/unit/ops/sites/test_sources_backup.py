@@ -18,7 +18,7 @@ from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
-from raftstorage.ops.connect import normalize_site
+from raftstorage.ops.connect.storages import normalize_site
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto import storage_pb2 as pb

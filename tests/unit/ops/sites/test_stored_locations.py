@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 from raftstorage.client.cluster.admin import get_site_role, set_site_role
-from raftstorage.node.service import subscriptions
-from raftstorage.ops.connect import ClusterConnections
+from raftstorage.node.service.writes import subscriptions
+from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.tls import client_access

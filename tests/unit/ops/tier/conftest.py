@@ -1,7 +1,7 @@
 """A node with two blobs, and a directory as its blob store."""
 
 import pytest
-from raftstorage.client.cluster.connect import open_cluster
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.proto.stores.directory import DirectoryStore
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.connect import open_cluster
 from raftstorage.client.errors import BlobDamaged, RequestRefused
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.tier import offloader
 from raftstorage.ops.tier.errors import Fenced, NodeCannotRead

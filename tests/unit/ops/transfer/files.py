@@ -8,7 +8,7 @@ from typing import Any
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.transfer.copy import CopyResult, copy
 from raftstorage.ops.transfer.datafs_writer import open_target
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source

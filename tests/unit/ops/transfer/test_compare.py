@@ -18,7 +18,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.compare import Counts, DatabasesDiffer, Side, compare, references
 from raftstorage.ops.transfer.endpoints import FileEndpoint
 from ZODB.Connection import TransactionMetaData

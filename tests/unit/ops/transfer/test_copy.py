@@ -12,8 +12,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.ops.errors import CommandError
-from raftstorage.ops.progress import ProgressBars
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, FileEndpoint
 from rich.console import Console

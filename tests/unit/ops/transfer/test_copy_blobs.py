@@ -20,7 +20,7 @@ import ZODB.blob
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.blob_staging import is_blob_record
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.endpoints import FileEndpoint
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage

@@ -12,8 +12,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.blob_staging import may_have_blob
-from raftstorage.ops.errors import CommandError
 from raftstorage.ops.inspection.undo import undo
+from raftstorage.ops.output.errors import CommandError
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import load_current, p64

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.datafs_writer import open_datafs_target
 from ZODB.blob import FilesystemHelper
 from ZODB.utils import p64

@@ -13,7 +13,7 @@ import ZODB
 import ZODB.config
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import UndoError
 from ZODB.utils import load_current

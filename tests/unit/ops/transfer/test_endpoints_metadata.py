@@ -11,9 +11,9 @@ import ZODB
 import ZODB.config
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage import tpc
+from raftstorage.client.storage.commit import tpc
 from raftstorage.node.service import validation
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import p64

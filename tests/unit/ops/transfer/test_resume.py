@@ -14,7 +14,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import admin
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import Target
 from ZODB.blob import Blob

@@ -18,7 +18,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, blob_name
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.storage.transaction_reader import TransactionReader
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.node.node import Node
 from raftstorage.node.versions import Versions
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
@@ -81,7 +81,7 @@ def interrupt(source, target, count, way="copyTransactionsFrom"):
 
     with pytest.raises(OSError, match="interrupted"), pytest.MonkeyPatch.context() as patch:
         if way == "restore":
-            patch.setattr("raftstorage.client.storage.restore.WINDOW_TRANSACTIONS", 1)
+            patch.setattr("raftstorage.client.storage.commit.restore.WINDOW_TRANSACTIONS", 1)
             point = RestorePoint("1", source.archive, source.tids[-1])
             restore_database(point, target.cluster, lambda _: nullcontext(stop))
         elif way == "two-phase commits":

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from raftstorage.ops.errors import CommandError
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.endpoints import open_other_target, open_source
 from ZODB.FileStorage import FileStorage
 

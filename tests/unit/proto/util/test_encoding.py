@@ -2,7 +2,7 @@
 
 import pytest
 from raftstorage.proto.auth import TokenError, new_token, read_tokens
-from raftstorage.proto.backup_key import BackupKey, format_key, load_key
+from raftstorage.proto.settings.backup_key import BackupKey, format_key, load_key
 from raftstorage.proto.transport.tls import TlsError, TlsFiles, _read_token
 
 from tests.support.certificates import Authority

@@ -1,0 +1,108 @@
+"""`EmbeddedCluster`: fast paths for the most frequent calls to an `embedded:` database."""
+
+from __future__ import annotations
+
+import time
+
+from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestRefused
+from raftstorage.client.routing.payload import Body
+from raftstorage.client.routing.retry import OVERLOAD_REASONS, UNKNOWN_OUTCOME_REASONS, Send, error_after_send
+from raftstorage.proto import storage_pb2 as pb
+
+from ..cluster import Cluster
+from .local_node import LocalNode
+from .node import EmbeddedDirectory
+from .transport import LocalReplicas
+
+#: How long `open` waits for the process that owns the directory, which may be busy or suspended.
+OWNER_TIMEOUT_SECONDS = 6.0
+
+#: Sentinel for a request that got no response.
+_NO_RESPONSE = pb.Event()
+
+
+class EmbeddedCluster(Cluster):
+    """A `Cluster` for an "embedded:DIR" address.
+
+    Most loads and votes run in the calling thread. A finish goes to the node's event loop, and returns when the
+    transaction is on disk and applied. While another process owns the directory, calls go to its socket as they
+    would to any cluster.
+    """
+
+    _replicas: LocalReplicas
+    _embedded: EmbeddedDirectory
+
+    def open(self, *, timeout: float, since: bytes | None = None, history: str = "") -> None:
+        """See `Cluster.open`.
+
+        Raises DirectoryInUse if another process owns the directory and does not serve this process.
+        """
+        node = LocalNode(self._replicas, self._loop, self._call_soon)
+
+        def update_ownership(is_in_process: bool) -> None:
+            self.local_node = node if is_in_process else None
+
+        self._replicas.on_ownership_change = update_ownership
+        try:
+            super().open(timeout=min(timeout, OWNER_TIMEOUT_SECONDS), since=since, history=history)
+        except ClientDisconnected as error:
+            raise self._embedded.unresponsive_error() from error
+
+    def commit(
+        self,
+        transaction_id: bytes,
+        body: Body,
+        *,
+        voted_at: str = "",
+        epoch: int | None = None,
+        trace: str = "",
+        ticket: int = 0,
+    ) -> bytes:
+        """See `Cluster.commit`. If the node is in this process, the first attempt to finish a vote runs inline."""
+        current_epoch, started = self.invalidations.accepted_epoch, time.perf_counter()
+        node = self.local_node if voted_at and not trace and epoch in (None, current_epoch) else None
+        try:
+            event = None if node is None else node.finish(transaction_id, self.commit_timeout)
+        except OSError:
+            event = _NO_RESPONSE
+        if event is None:
+            return super().commit(transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace, ticket=ticket)
+        ended = time.perf_counter()
+        if event.HasField("committed"):
+            self.metrics.uncounted_finishes.append(ended - started)
+            self._publish_metrics_if_due(ended)
+            return self._record_commit(event.committed, self._embedded.address, current_epoch)
+        reason = event.failure.reason
+        if reason in (pb.CONFLICT, pb.READ_CONFLICT):
+            self._record_latency("finish", started)
+            raise RequestRefused(event.failure)
+        self.metrics.count_retry("finish")
+        if reason in OVERLOAD_REASONS:
+            self.metrics.count_refusal(reason)
+        seconds_left = max(self.commit_timeout / 2, self.commit_timeout - (ended - started))
+        try:
+            return self._commit(transaction_id, body, voted_at, epoch, trace, seconds_left)
+        except ClusterError as error:
+            if event is _NO_RESPONSE or reason in UNKNOWN_OUTCOME_REASONS:  # the first attempt may have succeeded
+                raise error_after_send(error, transaction_id, body, epoch) from error
+            raise
+
+    def _send_inline(self, send: Send, timeout: float) -> pb.Event | None:
+        """See `Cluster._send_inline`."""
+        if (node := self.local_node) is None:
+            return super()._send_inline(send, timeout)
+        return (
+            node.finish(send.call.message.transaction_id, self.commit_timeout)
+            if send.call.kind == "finish"
+            else None
+        )
+
+    def read_point(self, timeout: float | None = None) -> bytes:
+        """See `Cluster.read_point`."""
+        loads = self._replicas.loads()
+        return super().read_point(timeout) if loads is None else loads.latest_tid()
+
+    def read_point_direct(self) -> bytes:
+        """See `Cluster.read_point_direct`."""
+        loads = self._replicas.loads()
+        return super().read_point_direct() if loads is None else loads.latest_tid()

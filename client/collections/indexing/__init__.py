@@ -1,0 +1,1 @@
+"""Writing a collection's indexes: maintenance, constraints, checks and repairs."""

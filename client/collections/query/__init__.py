@@ -1,0 +1,1 @@
+"""Queries: conditions, planning, ordering, pages and aggregates."""

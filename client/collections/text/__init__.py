@@ -1,0 +1,1 @@
+"""Text handling for indexes and searches: collation, tokenizers and the search syntax."""

@@ -1,0 +1,1 @@
+"""What a transaction has read and changed before it commits."""

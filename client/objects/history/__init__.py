@@ -1,0 +1,1 @@
+"""Returning objects to earlier states: undo and revert."""

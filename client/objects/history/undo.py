@@ -1,0 +1,214 @@
+"""Undo of committed transactions. Index records are not reverted, but recomputed from the undone members."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any
+
+import transaction
+from raftstorage.client.storage.blob_staging import may_have_blob
+from raftstorage.client.storage.history.in_place import RESTORE_MARK, includes_restore
+from raftstorage.client.zodb import POSException
+from raftstorage.proto.tids import Z64
+from raftstorage.proto.util.text import format_count
+
+from ..changes.commit_plan import CommitPlan, PendingRecord
+from ..error_context import MEMBERS_STEP, find_route, format_object, format_route
+from ..indexes.audit import audit
+from ..indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
+from ..mvcc import current_serial
+from ..records.conflict_resolution import recomputes_entries
+from ..records.graph import decode_record, load_record
+from ..records.index_state import protected_memberships
+from ..records.kinds import is_collection_record, is_index_record
+from .btree_undo import require_ordered_trees
+from .entries import undo_id
+from .restore_undo import RestoreUndoCheck
+
+if TYPE_CHECKING:
+    from ..interfaces import DatabaseContext, ObjectReader
+    from ..mvcc import Snapshot
+
+#: The maximum number of objects that an UndoError lists as preventing the undo.
+MAX_LISTED_OBJECTS = 20
+#: The number of values to visit when searching for an object's path. It is low because this search loads objects.
+MAX_ROUTE_SEARCH_VALUES = 300
+
+
+class UndoError(POSException.UndoError):
+    """An undo failed. `tid` is the transaction that cannot be undone, or None if there is no single cause."""
+
+    def __init__(self, reason: str, oid: bytes | None = None, tid: bytes | None = None) -> None:
+        super().__init__(reason, oid)
+        self.tid = tid
+
+    def __str__(self) -> str:
+        return str(self._reason)
+
+
+class MultipleUndoErrors(UndoError, POSException.MultipleUndoErrors):
+    """An UndoError that is also ZODB's MultipleUndoErrors, which storages raise for one or more objects."""
+
+    def __init__(self, reason: str, oid: bytes | None = None, tid: bytes | None = None) -> None:
+        POSException.UndoError.__init__(self, reason, oid)
+        self.tid = tid
+        self._errs = [(oid or b"", POSException.UndoError(reason, oid))]
+
+
+def undo(
+    database: DatabaseContext,
+    snapshot: Snapshot,
+    data: Any,
+    tids: Iterable[bytes],
+    *,
+    dry_run: bool,
+    on_voted: Callable[[], object],
+) -> tuple[bytes | None, dict[bytes, bytes]]:
+    """Implement `Database.undo_with_metadata`."""
+    storage = snapshot.storage
+    changed: dict[bytes, bytes] = {}
+    root_tids = []
+    recomputes = snapshot.features.can_edit_pending  # other storages undo index records like any other record
+    tids, restore_check = list(tids), None
+    if recomputes and snapshot.features.has_cluster and includes_restore(storage.cluster, tids):
+        recomputes, data.extension[RESTORE_MARK] = False, True
+        restore_check = RestoreUndoCheck(storage, database.classes, tids)
+    tid, data.maintains_indexes = None, True
+    storage.tpc_begin(data)
+    try:
+        for tid in tids:
+            done = _undo_members(storage, tid, data) if recomputes else storage.undo(undo_id(tid), data)
+            oids = done[1] if done else ()
+            changed |= dict.fromkeys(oids, tid)
+            if Z64 in oids:
+                root_tids.append(tid)
+        # Without a root, no program could open the database.
+        if root_tids and _load_before(storage, Z64, min(root_tids)) is None:
+            raise POSException.UndoError("Can't undo the creation of the root object", Z64)
+        tid = None
+        if snapshot.features.can_edit_pending:
+            require_ordered_trees(database, storage, data, changed)
+        if restore_check is not None:
+            restore_check.run()
+            with _refusing():
+                checks = audit(database, snapshot, _read_pending(snapshot, data, changed))
+            CommitPlan({}, checks).send(storage, data)
+        others = vote_undo(database, snapshot, data, changed) if recomputes else storage.tpc_vote(data) or ()
+        if restore_check is not None:
+            restore_check.run()  # the vote now blocks the writers that depend on a reverted declaration
+        on_voted()
+        if dry_run:
+            storage.tpc_abort(data)
+            return None, changed
+        return snapshot.finish(data, {*changed, *others}), changed
+    except POSException.UndoError as error:
+        storage.tpc_abort(data)
+        kind = MultipleUndoErrors if isinstance(error, POSException.MultipleUndoErrors) else UndoError
+        raise kind("; ".join(_describe_failures(database, error)), error._oid, tid) from error
+    except BaseException:
+        storage.tpc_abort(data)
+        raise
+
+
+def _undo_members(storage: Any, tid: bytes, data: Any) -> Any:
+    """Undo a transaction apart from its index records."""
+    token = recomputes_entries.set(True)
+    try:
+        return storage.undo(undo_id(tid), data, lambda record: is_index_record(decode_record(storage, record)))
+    finally:
+        recomputes_entries.reset(token)
+
+
+def _read_pending(snapshot: Snapshot, data: Any, oids: Mapping[bytes, bytes]) -> dict[bytes, PendingRecord]:
+    """Advance the snapshot, and return the records that the undo has stored. A deletion has no data."""
+    storage = snapshot.storage
+    snapshot.advance(sync=True)
+    snapshot.prefetch(oids)
+    records = {oid: decode_record(storage, storage.get_pending_record(oid, data)) or b"" for oid in oids}
+    return {oid: PendingRecord(record, current_serial(snapshot, oid), None) for oid, record in records.items()}
+
+
+@contextmanager
+def _refusing() -> Iterator[None]:
+    """Raise UndoError for a violated constraint, a value that cannot be indexed, or a missing class or list."""
+    try:
+        yield
+    except (ValueError, TypeError, POSException.StateLoadError, POSException.POSKeyError) as error:
+        raise POSException.UndoError(str(error)) from error
+
+
+def _describe_failures(database: DatabaseContext, error: POSException.UndoError) -> Iterator[str]:
+    """Yield one message for each object that prevents the undo, with the object's name."""
+    failures = getattr(error, "_errs", [(error._oid, error)])
+    with database.connect(transaction.TransactionManager()) as connection:
+        for oid, each in islice(failures, MAX_LISTED_OBJECTS):
+            reason = getattr(each, "_reason", str(each))
+            if oid is None:
+                yield reason
+                continue
+            yield f"{_describe_object(connection, oid)}: {reason}"
+    if len(failures) > MAX_LISTED_OBJECTS:
+        yield f"and {format_count(len(failures) - MAX_LISTED_OBJECTS, 'more object')}"
+
+
+def _describe_object(connection: ObjectReader, oid: bytes) -> str:
+    """Return an object's class and oid, and its path from the root if a path is found."""
+    name = f"0x{int.from_bytes(oid):02x}"
+    with suppress(Exception):  # the record may be unreadable
+        obj = connection.get(oid)
+        name = format_object(type(obj), oid)
+        route = find_route(connection, obj, MAX_ROUTE_SEARCH_VALUES, loads=True)
+        if route:
+            outer = tuple(takewhile(lambda step: step is not MEMBERS_STEP, route))
+            return f"{name}, {'a member of ' if len(outer) < len(route) else ''}{format_route(outer)}"
+    return name
+
+
+def _load_before(storage: Any, oid: bytes, tid: bytes) -> bytes | None:
+    """Return an object's record just before transaction `tid`, or None if the object did not exist."""
+    with suppress(KeyError):
+        found: tuple[bytes, ...] | None = storage.loadBefore(oid, tid)
+        return None if found is None else found[0]
+    return None
+
+
+def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Mapping[bytes, bytes]) -> set[bytes]:
+    """Recompute the indexes for an undo that skipped index records, then vote.
+
+    `tids` has the undone transaction of each object. Returns the other oids that the transaction changes. Raises
+    UndoError if the undo would change a collection's declaration, violate one of its constraints, or delete it
+    with members that were added later.
+    """
+    storage, stored = snapshot.storage, _read_pending(snapshot, data, tids)
+
+    def past(member: bytes, referred: bytes) -> set[int]:
+        tid = tids.get(member) or min(tids.values())
+        return protected_memberships(referred, _load_before(storage, referred, tid))
+
+    members, undone, deleted = [], [], []
+    for oid, (record, _, _) in stored.items():
+        now = load_record(snapshot, oid)
+        if record and now and is_collection_record(record, database.classes):
+            raise POSException.UndoError(
+                "the transaction changed the declaration of a collection: apply the earlier declaration instead",
+                oid,
+            )
+        if now and not record and is_collection_record(now, database.classes):
+            deleted.append(oid)
+        members.append(StoredMember(oid, record or None, now))
+        if record and not may_have_blob(record):
+            undone.append(oid)
+    began = time.monotonic()
+    while True:
+        with _refusing():
+            plan, indexes = plan_indexes(database, members, stored, past, undone, deleted)
+        try:
+            plan.send(storage, data)
+            return indexes.union(storage.tpc_vote(data) or ())
+        except POSException.ConflictError as error:
+            if error.oid not in indexes or time.monotonic() - began > INDEX_RETRY_TIMEOUT_SECONDS:
+                raise
+        storage.discard_pending(indexes, data)

@@ -1,0 +1,1 @@
+"""The commit's side of collections: updates, replays and audits of their indexes."""

@@ -1,0 +1,1 @@
+"""Records: how objects are serialized, classified, traversed and merged."""

@@ -1,0 +1,338 @@
+"""Reserves the objects of a transaction that lost a conflict, so that its retry gets a turn.
+
+The state belongs to a *contender*: a thread, or the asyncio task for which a worker thread runs. It spans all
+storages of the process. A contender holds at most one reservation, and all its votes carry that reservation's
+ticket, so it never waits for itself. A contender that has had no conflict has no state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from itertools import chain, islice
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakKeyDictionary, ref
+
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
+from raftstorage.client.errors import ClusterError
+from raftstorage.client.routing.reservations import MAX_HOLD_SECONDS, choose_hold_seconds, reserve_flow
+from raftstorage.client.zodb import stack
+from raftstorage.proto import LAST_TICKET, MAX_RESERVED_OIDS
+from raftstorage.proto import storage_pb2 as pb
+
+from . import waiting_threads
+
+#: A transaction that begins later than this after a conflict is not taken for its retry.
+RETRY_WINDOW_SECONDS = 10.0
+#: The longest wait for earlier reservations, unless the storage's `wait_timeout` is shorter.
+MAX_WAIT_SECONDS = 30.0
+
+#: The task for which the current worker thread runs a transaction.
+current_task: ContextVar[object] = ContextVar("raftstorage_contender", default=None)
+
+#: The objects to reserve in one database, most important first. The value is True if the object is written, and
+#: False if it is only checked.
+Objects = Mapping[bytes, bool]
+
+
+class Attempt(NamedTuple):
+    """What a transaction's next attempt reserves.
+
+    Attributes:
+        objects: What to reserve in each database.
+        longest_seconds: The duration of the longest attempt so far, from which the hold is derived.
+        latest_seconds: The duration of the latest attempt, which says whether a retry can win within the hold.
+        lost_count: The number of attempts that ended in a conflict.
+        ended_at: When the latest attempt ended, in monotonic seconds.
+    """
+
+    objects: Mapping[Cluster, Objects]
+    longest_seconds: float = 0.0
+    latest_seconds: float = 0.0
+    lost_count: int = 0
+    ended_at: float = 0.0
+
+
+class RequestObserver(Protocol):
+    """Learns what the transactions of a contender's current request do. See `observe_request`."""
+
+    def on_conflict(self, cluster: Cluster, objects: Objects, attempt_seconds: float) -> None: ...
+
+    def on_wait(self, seconds: float) -> None: ...
+
+    def on_commit(self, cluster: Cluster, objects: Objects) -> None: ...
+
+
+class Reservation:
+    """A position in the reservation queues of one or more databases."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self.attempt = attempt
+        self.objects = attempt.objects
+        #: The ticket that the leader issued, or 0.
+        self.ticket = 0
+        #: When the wait for the grant ended, in monotonic seconds.
+        self.acquired_at = time.monotonic()
+        self._contender: ref[object] | None = None
+        self._hold_seconds = choose_hold_seconds(attempt.longest_seconds)
+        self._has_stopped_waiting = False
+        self._id = os.urandom(16)
+        self._pid = os.getpid()
+
+    @property
+    def is_expired(self) -> bool:
+        return time.monotonic() > self.acquired_at + self._hold_seconds
+
+    def acquire(self, *, for_vote: bool = False) -> bool:
+        """Wait for earlier reservations, and then for the invalidations of the objects' latest changes.
+
+        Returns whether every database granted the reservation. Call `release` in either case.
+        """
+        clusters = sorted((each for each in self.objects if self.objects[each]), key=lambda each: each.cluster_id)
+        started = time.monotonic()
+        deadline = started + min([MAX_WAIT_SECONDS, *(each.wait_timeout for each in clusters)])
+        try:
+            if len(clusters) > 1:  # join every queue first, so that later tickets cannot overtake in any database
+                for cluster in clusters:
+                    self._request(cluster, deadline, for_vote, queue_only=True)
+            with waiting_threads.waiting(for_vote=for_vote, lost_attempts=self.attempt.lost_count):
+                granted = [self._request(cluster, deadline, for_vote) for cluster in clusters]
+        except BaseException:
+            self.release()
+            raise
+        self.acquired_at = time.monotonic()
+        if (observer := find_observer()) is not None:
+            observer.on_wait(self.acquired_at - started)
+        return all(granted)
+
+    def _request(self, cluster: Cluster, deadline: float, for_vote: bool, queue_only: bool = False) -> bool:
+        objects = self.objects[cluster]
+        request = pb.Reserve(
+            id=self._id,
+            written=[oid for oid, is_written in objects.items() if is_written],
+            checked=[oid for oid, is_written in objects.items() if not is_written],
+            ticket=self.ticket,
+            hold_ms=int(self._hold_seconds * 1000),
+            attempt_ms=int(min(self.attempt.latest_seconds, MAX_HOLD_SECONDS) * 1000),
+            queue_only=queue_only,
+            for_vote=for_vote,
+        )
+        if waiting_threads.has_several_threads():
+            request.stall_ms = int(waiting_threads.STALL_SECONDS * 1000)
+        with suppress(ClusterError):
+            reserved = pb.Reserved()
+            while not self._has_stopped_waiting:
+                request.wait_ms = max(0, int((deadline - time.monotonic()) * 1000))
+                reserved = cluster.start(reserve_flow(cluster.context, request)).wait(None)[0].reserved
+                if not reserved.is_stalled:
+                    break
+                self._has_stopped_waiting = waiting_threads.must_stop_waiting(_is_backing_off)
+                request.ticket = reserved.ticket
+            if reserved.ticket and not reserved.is_stalled:
+                self.ticket = reserved.ticket
+                cluster.invalidations.wait_for(reserved.last_tid, max(0.0, deadline - time.monotonic()))
+                return True
+        self._send_release(cluster)  # the leader may still grant the request
+        return False
+
+    def release(self) -> None:
+        """End the reservation, without waiting for the leader. Any thread may call this, more than once."""
+        clusters, self.objects = self.objects, {}
+        self._unbind()
+        for cluster in clusters:
+            self._send_release(cluster)
+
+    def bind_to_contender(self) -> None:
+        """Make the current contender the holder, unless it holds another reservation.
+
+        Call this again before the commit, which may run in another thread than the transaction's `begin`.
+        """
+        contender = _current_contender()
+        if (held := _held.get(contender)) is None or held.is_expired:
+            self._unbind()
+            self._contender, _held[contender] = ref(contender), self
+
+    def _unbind(self) -> None:
+        contender = None if self._contender is None else self._contender()
+        if contender is not None and _held.get(contender) is self:
+            _held.pop(contender, None)
+
+    def _send_release(self, cluster: Cluster) -> None:
+        if self._pid == os.getpid() and not cluster.is_closed:
+            cluster.notify("", Call("release", pb.Release(id=self._id)))
+
+
+#: By contender: the attempt whose retry has not begun yet, and the reservation of the retry that is running.
+_lost: WeakKeyDictionary[object, Attempt] = WeakKeyDictionary()
+_held: WeakKeyDictionary[object, Reservation] = WeakKeyDictionary()
+_observers: dict[object, RequestObserver] = {}
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_lost.clear)
+    os.register_at_fork(after_in_child=_held.clear)
+    os.register_at_fork(after_in_child=_observers.clear)
+
+
+def _current_contender() -> object:
+    return current_task.get() or threading.current_thread()
+
+
+def _is_backing_off(thread: threading.Thread) -> bool:
+    lost = _lost.get(thread)
+    return lost is not None and time.monotonic() - lost.ended_at > waiting_threads.STALL_SECONDS
+
+
+@contextmanager
+def observe_request(observer: RequestObserver | None, expected: Attempt | None) -> Iterator[None]:
+    """Run one request of the contender, whose first transaction reserves the objects of `expected`.
+
+    Neither a conflict nor a reservation of this request affects the contender's next request.
+    """
+    contender = _current_contender()
+    try:
+        if observer is not None:
+            _observers[contender] = observer
+        if expected is not None:
+            _lost[contender] = expected._replace(ended_at=time.monotonic())
+        yield
+    finally:
+        _observers.pop(contender, None)
+        _lost.pop(contender, None)
+        if (held := _held.get(contender)) is not None:
+            held.release()
+
+
+def find_observer() -> RequestObserver | None:
+    return _observers.get(_current_contender()) if _observers else None
+
+
+def describe_attempt(objects: Mapping[Cluster, Objects], began_at: float, ended_at: float) -> Attempt:
+    """Describe the contender's running attempt. Its wait for a reservation does not count as running."""
+    held = _held.get(_current_contender())
+    seconds = max(0.0, ended_at - (began_at if held is None else max(began_at, held.acquired_at)))
+    return Attempt(objects, seconds, seconds, 0 if held is None else held.attempt.lost_count)
+
+
+def holds_reservation(contender: object) -> bool:
+    return contender in _held
+
+
+def is_blocking_a_holder() -> bool:
+    """Return whether this thread runs the event loop of a task that holds a reservation."""
+    try:
+        return any(map(holds_reservation, asyncio.all_tasks()))
+    except RuntimeError:  # no event loop is running
+        return False
+
+
+def begin_commit() -> int:
+    """Record that the contender is committing, and return the ticket for its votes.
+
+    An earlier conflict is forgotten: if this is its retry, the retry has run without a `begin`.
+    """
+    if _lost:
+        _lost.pop(_current_contender(), None)
+    held = _held.get(_current_contender()) if _held else None
+    return LAST_TICKET if held is None or held.is_expired or not held.ticket else held.ticket
+
+
+def record_lost_attempt(cluster: Cluster, objects: Objects, began_at: float, ended_at: float) -> None:
+    """Remember one database's objects of an attempt that ended in a conflict, with those of earlier attempts."""
+    contender = _current_contender()
+    if (held := _held.get(contender)) is not None:
+        began_at = max(began_at, held.acquired_at)
+    seconds = ended_at - began_at
+    if (observer := find_observer()) is not None:
+        observer.on_conflict(cluster, objects, seconds)
+    previous = Attempt({}) if held is None else held.attempt
+    earlier = _lost.get(contender, previous)
+    before = earlier.objects.get(cluster, {})
+    merged = {oid: objects.get(oid, False) or before.get(oid, False) for oid in chain(objects, before)}
+    _lost[contender] = Attempt(
+        {**earlier.objects, cluster: dict(islice(merged.items(), MAX_RESERVED_OIDS))},
+        max(earlier.longest_seconds, seconds),
+        seconds,
+        previous.lost_count + 1,
+        time.monotonic(),
+    )
+
+
+def reserve_for_retry(cluster: Cluster) -> Reservation | None:
+    """Reserve the objects of the contender's lost attempt. Call this before each database's snapshot.
+
+    The first call waits, even if the attempt did not write to `cluster`: a snapshot from before the wait would
+    lack a joint commit that the later snapshots have. Release the reservation when the transaction ends.
+    """
+    if not (_lost or _held):
+        return None
+    contender, reservation = _current_contender(), None
+    lost, held = _lost.pop(contender, None), _held.get(contender)
+    if (
+        lost is not None
+        and time.monotonic() - lost.ended_at <= RETRY_WINDOW_SECONDS
+        and (held is None or held.is_expired)
+        and not is_blocking_a_holder()
+    ):
+        reservation = held = Reservation(lost)
+        reservation.acquire()
+        reservation.bind_to_contender()
+    if held is not None and held.objects.keys() - {cluster}:
+        try:  # the commits that were waited for in another database may have changed `cluster` too
+            with suppress(ClusterError):
+                cluster.deliver_latest(DELIVERY_TIMEOUT_SECONDS)
+        except BaseException:
+            if reservation is not None:
+                reservation.release()
+            raise
+    return reservation
+
+
+def reserve_for_zodb_retry(cluster: Cluster) -> None:
+    """Like `reserve_for_retry`, if a ZODB connection is beginning a transaction."""
+    if not (_lost or _held) or ((contender := _current_contender()) not in _lost and contender not in _held):
+        return
+    if (beginning := stack.find_beginning_connection()) is None:
+        return
+    if beginning.others and not stack.is_in_begin():
+        _lost.pop(contender, None)  # too late to wait: the transaction may have read through another connection
+    adapter = beginning.adapter
+    if (reservation := reserve_for_retry(cluster)) is None:
+        return
+    _attach_to_adapter(reservation, adapter)
+    for other in beginning.others:
+        if type(other._normal_storage) is type(adapter):
+            _attach_to_adapter(reservation, other._normal_storage)
+        # A connection to another kind of storage may have begun before the wait.
+        other.newTransaction(None, False)
+
+
+def _attach_to_adapter(reservation: Reservation, adapter: Any) -> None:
+    """Release `reservation` when the transaction of the connection with this MVCC adapter ends.
+
+    ZODB does not notify a storage when a transaction without changes ends. However, a connection calls
+    `afterCompletion` on its own MVCC adapter, if the adapter has that method, at every commit, abort and close.
+
+    A connection that opens while its thread has a transaction, even an empty one, takes the reservation before
+    the application calls `begin`. The reservation outlasts the abort with which `begin` ends that transaction.
+    """
+    precedes_begin = not stack.is_in_begin()
+
+    def tpc_begin(transaction: object) -> None:
+        reservation.bind_to_contender()
+        type(adapter).tpc_begin(adapter, transaction)
+
+    def release() -> None:
+        if precedes_begin and reservation.objects and not reservation.is_expired and stack.is_in_begin():
+            return
+        vars(adapter).pop("tpc_begin", None)
+        vars(adapter).pop("afterCompletion", None)
+        reservation.release()
+
+    if "afterCompletion" in vars(adapter):  # of an earlier reservation that has ended
+        adapter.afterCompletion()
+    adapter.tpc_begin, adapter.afterCompletion = tpc_begin, release

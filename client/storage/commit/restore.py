@@ -1,0 +1,296 @@
+"""Bulk restore of transactions. Commits are pipelined to the leader, in order."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, MutableMapping
+from dataclasses import dataclass
+from typing import Any
+
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.blobs import SmallUpload
+from raftstorage.client.cluster.loop import Waiter
+from raftstorage.client.errors import ClientDisconnected, RequestRefused
+from raftstorage.client.routing.payload import Body, LargeBody, Record, SpooledRecords, body_size, make_body
+from raftstorage.client.routing.retry import (
+    LEADER_RETRY_REASONS,
+    OVERLOAD_REASONS,
+    commit_call,
+    leader_timeout_error,
+    retry_after_seconds,
+)
+from raftstorage.proto import PARTS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+
+from ..blob_staging import BlobCopier
+from ..errors import record_too_large, transaction_too_large
+from .gaps import PACKED_STATUSES, record_open_gap
+from .tpc import MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS, build_header
+
+WINDOW_TRANSACTIONS = 64
+WINDOW_BYTES = 8 << 20
+RETRY_SECONDS = 0.1
+#: An overloaded leader is not retried if less than this time would remain before the deadline.
+MIN_RESPONSE_SECONDS = 0.5
+
+
+@dataclass(slots=True)
+class _PendingRestore:
+    tid: bytes
+    call: Call
+    size: int
+    uploads: list[SmallUpload]  # must complete before `call` is sent
+    upload_ids: list[bytes]
+    response: Waiter[pb.Event | None] | None = None
+
+
+def restore_all(
+    cluster: Cluster,
+    other: Any,
+    progress: Callable[[int, int], object] | None,
+    delivery_timeout: float,
+    following: bytes = b"",
+) -> bytes:
+    """Commit all transactions of the storage `other` with their tids and blobs, and return the last tid or b"".
+
+    For `following`, see the Transaction message in storage.proto. If an error occurs, all transactions before the
+    failing one have been restored.
+
+    The caller takes the last step of the copy, `gaps.end_copy`. Gaps are recorded as `gaps.py` describes. A
+    secondary site learns about both from its replicator instead.
+
+    Raises:
+        RequestRefused: The cluster refused a transaction. The message includes its tid.
+        RecordTooLarge, InvalidRequest: A transaction exceeds a limit. The message includes its tid.
+        ClientDisconnected: No leader responded within the cluster's `commit_timeout`.
+    """
+    # Wait for a new cluster's feature level to rise. Otherwise a large transaction would be serialized without
+    # parts, and the nodes would refuse it.
+    cluster.supports_level(PARTS_LEVEL)
+    window: deque[_PendingRestore] = deque()
+    blobs = BlobCopier(cluster, other)
+    sender = _Sender(cluster, window, blobs.unused)
+    done = volume = 0
+    last = b""
+    may_be_in_gap = True  # an interrupted copy may have left a gap open
+
+    def finish_oldest() -> None:
+        nonlocal done, volume, last
+        restored = sender.wait_for_oldest()
+        done, volume, last = done + 1, volume + restored.size, restored.tid
+        cluster.metrics.commits.inc()
+        if progress is not None:
+            progress(done, volume)
+
+    source_error: Exception | None = None  # raised once all earlier transactions are restored
+    source = iter(other.iterator())
+    with blobs.discard_on_error():
+        while True:
+            try:
+                if (transaction := next(source, None)) is None:
+                    break
+                restore = _prepare(cluster, transaction, blobs, following)
+            except Exception as error:
+                source_error = error
+                break
+            is_packed = transaction.status in PACKED_STATUSES
+            if may_be_in_gap and not (is_packed or following):
+                # Record the gap before anything follows it, so that a resumed restore finds any unrecorded gap.
+                while window:
+                    finish_oldest()
+                record_open_gap(cluster, restore.tid)
+            may_be_in_gap = is_packed
+            window.append(restore)
+            sender.send_new()
+            while not sender.has_capacity():
+                finish_oldest()
+        while window:
+            finish_oldest()
+        if last:
+            cluster.invalidations.wait_for(last, delivery_timeout)
+        if source_error is not None:
+            raise source_error
+    return last
+
+
+class _Sender:
+    """Sends the transactions in the window to the leader.
+
+    After an error, only the oldest transaction is sent until it commits. This keeps a new leader from refusing one
+    transaction and accepting the next. For the same reason, a transaction's uploads are not in `unused_uploads`
+    while it may still commit.
+    """
+
+    def __init__(self, cluster: Cluster, window: deque[_PendingRestore], unused_uploads: set[bytes]) -> None:
+        self._unused_uploads = unused_uploads
+        self._cluster = cluster
+        self._window = window
+        self._address = ""
+        self._steady = False  # this leader has accepted a commit, so pipelining is safe
+        self._sent = 0  # number of transactions in the window that have been sent
+        self._bytes = 0
+        self._random = random.Random()
+
+    def has_capacity(self) -> bool:
+        window = self._window
+        return not window or (len(window) < WINDOW_TRANSACTIONS and sum(one.size for one in window) < WINDOW_BYTES)
+
+    def send_new(self) -> None:
+        while self._address and self._sent < (len(self._window) if self._steady else min(1, len(self._window))):
+            if self._sent and self._window[self._sent - 1].call.parts:
+                # Do not send past a multipart transaction. The leader could refuse that transaction for its size,
+                # and then accept the next transaction.
+                return
+            pending = self._window[self._sent]
+            for each in pending.uploads:
+                each.wait()
+            before = self._window[self._sent - 1].response if self._sent else None
+            self._unused_uploads.difference_update(pending.upload_ids)
+            pending.response = self._cluster.post(self._address, pending.call, before)
+            self._sent += 1
+
+    def wait_for_oldest(self) -> _PendingRestore:
+        """Wait until the oldest transaction in the window is committed, then remove and return it."""
+        deadline = time.monotonic() + self._cluster.commit_timeout + self._window[0].call.parts.extra_timeout
+        pause = threading.Event()
+        refusal: pb.Failure | None = None
+        while True:
+            if not self._address:
+                try:
+                    self._address = self._find_leader(deadline)
+                except ClientDisconnected:
+                    if refusal is None:
+                        raise
+                    raise leader_timeout_error(refusal, "a restore") from None
+            self.send_new()
+            first = self._window[0]
+            if first.response is None:
+                raise AssertionError("the oldest transaction was not sent")
+            try:
+                event = first.response.wait(max(0.0, deadline - time.monotonic()))
+            except TimeoutError:
+                if refusal is not None:
+                    raise leader_timeout_error(refusal, "a restore") from None
+                raise ClientDisconnected("no leader responded in time during the restore") from None
+            if event is not None and event.HasField("committed"):
+                self._window.popleft()
+                self._sent -= 1
+                self._steady = True
+                return first
+            if event is not None and event.failure.reason not in LEADER_RETRY_REASONS:
+                self._unused_uploads.update(*(each.upload_ids for each in self._window))
+                raise RequestRefused(_with_tid(first.tid, event.failure))
+            self._reset()
+            if event is not None and event.failure.reason in OVERLOAD_REASONS:
+                refusal = event.failure
+                self._cluster.metrics.count_refusal(refusal.reason)
+                seconds = retry_after_seconds(event.failure, self._random) or RETRY_SECONDS
+                if (
+                    time.monotonic() + seconds + min(MIN_RESPONSE_SECONDS, self._cluster.commit_timeout / 4)
+                    > deadline
+                ):
+                    raise leader_timeout_error(refusal, "a restore")
+                pause.wait(seconds)
+            if time.monotonic() >= deadline:
+                raise leader_timeout_error(event.failure if event is not None else pb.Failure(), "a restore")
+
+    def _reset(self) -> None:
+        self._cluster.metrics.count_retry("commit")
+        self._address = ""
+        self._steady = False
+        self._sent = 0
+        for pending in self._window:
+            pending.response = None
+
+    def _find_leader(self, deadline: float) -> str:
+        pause = threading.Event()
+        while True:
+            # A read barrier returns only once the cluster has a leader.
+            self._cluster.read_point(max(0.0, deadline - time.monotonic()))
+            address = self._cluster.leader_address()
+            if address is not None:
+                return address
+            if time.monotonic() >= deadline:
+                raise ClientDisconnected("no leader was found in time")
+            pause.wait(RETRY_SECONDS)
+
+
+def _prepare(cluster: Cluster, transaction: Any, blobs: BlobCopier, following: bytes) -> _PendingRestore:
+    message = build_header(transaction, transaction.tid, transaction.status)
+    # Keep the original transaction id, so that a client that lost the other site's response can query this site.
+    transaction_id = getattr(transaction, "transaction_id", b"") if following else b""
+    message.following, message.own_id = following, bool(transaction_id)
+    records: MutableMapping[bytes, Record] = {}
+    size = 0
+    upload_ids: list[bytes] = []
+    uploads: list[SmallUpload] = []
+    limits = cluster.limits
+    max_record_bytes = limits.max_record_bytes or sys.maxsize
+    for record in transaction:
+        oid, data = record.oid, record.data or b""
+        if len(data) > max_record_bytes:
+            raise record_too_large(oid, len(data), max_record_bytes, f"transaction {transaction.tid.hex()}")
+        if oid in records:  # several undos can write an oid twice; the last record wins
+            del records[oid]
+        records[oid] = Record(oid, b"", data, record.data is None, record.data_txn or b"")
+        found = blobs.upload_blob(record)
+        if found is not None:
+            blob, upload = found
+            upload_ids.append(blob.upload_id)
+            records[oid] = records[oid]._replace(blob=blob)
+            if upload is not None:
+                uploads.append(upload)
+        size += len(data)
+        if (size > MAX_MEMORY_BYTES or len(records) > MAX_MEMORY_RECORDS) and type(records) is dict:
+            records = SpooledRecords(records.values())
+
+    def body_of(records: Mapping[bytes, Record]) -> Body:
+        head = pb.Transaction()
+        head.CopyFrom(message)
+        return make_body(head, records, {}, limits.level >= PARTS_LEVEL)
+
+    body = body_of(records)
+    size = body_size(body)
+    limit = limits.max_transaction_bytes
+    if limit and size > limit:
+        raise transaction_too_large(f"transaction {transaction.tid.hex()}", size, len(records), limit)
+    if not transaction_id:
+        without_uploads = (
+            {oid: _without_upload_id(record) for oid, record in records.items()} if upload_ids else None
+        )
+        transaction_id = _content_id(body if without_uploads is None else body_of(without_uploads))
+    return _PendingRestore(transaction.tid, commit_call(transaction_id, body), size, uploads, upload_ids)
+
+
+def _with_tid(tid: bytes, failure: pb.Failure) -> pb.Failure:
+    """Return a copy of `failure` whose message includes the transaction's tid."""
+    named = pb.Failure()
+    named.CopyFrom(failure)
+    named.message = f"transaction {tid.hex()}: {failure.message or pb.Reason.Name(failure.reason)}"
+    return named
+
+
+def _without_upload_id(record: Record) -> Record:
+    if record.blob is None:
+        return record
+    return record._replace(blob=pb.Blob(size=record.blob.size, crc32c=record.blob.crc32c))
+
+
+def _content_id(body: Body) -> bytes:
+    """Return a transaction id derived from the content, so that repeating a restore is idempotent.
+
+    The caller removes the blobs' upload ids first, because they differ between restores.
+    """
+    total = hashlib.sha256()
+    if isinstance(body, LargeBody):
+        for part in body.parts:
+            total.update(part)
+        total.update(body.header)
+    else:
+        total.update(body)
+    return total.digest()[:16]

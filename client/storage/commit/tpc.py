@@ -1,0 +1,691 @@
+"""The client side of two-phase commit.
+
+An `ActiveTransaction` collects changes, and its vote returns a `VotedTransaction`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable, MutableMapping, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import chain, islice
+from typing import Any, Protocol
+
+from raftstorage.client.cache import RecordCache
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.embedded.local_node import LocalNode
+from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly, unknown_outcome
+from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
+from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
+from raftstorage.client.routing.retry import error_after_send, vote_call
+from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.pickles import dumps
+from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.records import may_be_indexed, record_class
+from raftstorage.proto.tids import Z64
+
+from ..blob_staging import PendingBlobs
+from ..errors import (
+    InvalidRequest,
+    conflict_error,
+    record_too_large,
+    to_zodb_error,
+    transaction_too_large,
+    zodb_errors,
+)
+from ..history.snapshot_reader import SnapshotReader
+from ..history.undo import ConflictResolver, Undo
+from .joint import GroupKey, VoteGroups, in_same_cluster
+from .reservations import Reservation
+
+log = logging.getLogger(__name__)
+
+MAX_VOTE_ROUNDS = 10  # rounds of conflict resolution before giving up with ConflictError
+MAX_UPLOAD_ATTEMPTS = 3  # attempts to upload blobs if the cluster discards the uploads before the commit
+#: The record of the empty root that `ZODB.DB` and `open` create in a new database.
+NEW_ROOT = (
+    b"\x80\x03cpersistent.mapping\nPersistentMapping\nq\x00.\x80\x03}q\x01X\x04\x00\x00\x00dataq\x02}q\x03s."
+)
+#: A transaction that exceeds either limit spools its records to a temporary file.
+MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS = 16 << 20, 50_000
+#: The modules of counters, whose conflicts are always merged, and of the index nodes of collections, which a
+#: commit recomputes after a conflict. Reserving these objects would delay other writers for nothing.
+SELF_RESOLVING_MODULES = frozenset({"BTrees.Length", "raftstorage.client.collections.index_trees"})
+
+
+class VoteTurnedBack(Exception):
+    """Another transaction's reservation holds an object. Nothing is locked, and the vote can be repeated."""
+
+
+def _raise_if_turned_back(error: ClusterError) -> None:
+    if isinstance(error, RequestRefused) and error.reason == pb.RESERVED:
+        raise VoteTurnedBack from None
+
+
+def as_bytes(text: str | bytes) -> bytes:
+    return text.encode("utf-8") if isinstance(text, str) else bytes(text)
+
+
+def extension_bytes(transaction: Any) -> bytes:
+    """Return a transaction's pickled extension. Other storages' transactions may provide only the dictionary."""
+    try:
+        return bytes(transaction.extension_bytes)
+    except AttributeError:
+        extension = transaction.extension
+        return dumps(extension) if extension else b""
+
+
+def build_header(transaction: Any, tid: bytes | None, status: str | bytes) -> pb.Transaction:
+    """Return a Transaction message with metadata but no records.
+
+    Raises InvalidRequest if a metadata field is too long.
+    """
+    user, description = as_bytes(transaction.user), as_bytes(transaction.description)
+    extension = extension_bytes(transaction)
+    if len(user) + len(description) + len(extension) > MAX_METADATA_BYTES:
+        for name, text in (("user", user), ("description", description), ("extension", extension)):
+            if len(text) > MAX_METADATA_BYTES:
+                of = f"transaction {tid.hex()}: " if tid else ""
+                raise InvalidRequest(f"{of}{name} is longer than {MAX_METADATA_BYTES} bytes")
+    head = pb.Transaction()
+    head.status = status.encode("latin-1") if isinstance(status, str) else bytes(status)  # as readers decode it
+    if user or description or extension or tid:
+        head.user, head.description, head.extension, head.tid = user, description, extension, tid or b""
+    return head
+
+
+def require_history_support(cluster: Cluster) -> None:
+    """Raise Unsupported unless all nodes support undo, deletions and packs."""
+    with zodb_errors():
+        if not cluster.supports_level(HISTORY_LEVEL):
+            raise POSException.Unsupported(
+                "a node of the cluster is too old for undo, deletions and packs: upgrade all nodes"
+            )
+
+
+class Storage(ConflictResolver, Protocol):
+    """The parts of `ClientStorage` that a transaction uses."""
+
+    cluster: Cluster
+    cache: RecordCache
+    delivery_timeout: float
+
+    def getName(self) -> str: ...  # noqa: N802
+    def getTid(self, oid: bytes) -> bytes: ...  # noqa: N802
+
+
+@cache
+def _warn_of_unindexed_write(database: str) -> None:
+    """Log one warning for each database. Tools such as zodbupdate must be able to store any record."""
+    log.warning(
+        "%s: a member of a collection is being stored without raftstorage.client.open, so the indexes are not "
+        "updated. If indexed attributes change, call check() and rebuild() on the collection afterwards",
+        database,
+    )
+
+
+class ActiveTransaction:
+    """A transaction between `tpc_begin` and `tpc_vote`. It collects changes locally until `vote_call` sends them.
+
+    `epoch` is the rollback epoch in which it began. The transaction fails if the cluster is rolled back later.
+    """
+
+    blobs: PendingBlobs | None = None
+    ticket = 0  # see `Vote.ticket` in storage.proto
+    turn: Reservation | None = None  # set if the vote has waited for a reservation
+    #: Set if the application's transaction has a conflict: the oid, or b"" if the conflict is in another database.
+    conflict_oid: bytes | None = None
+    began_at = committing_since = 0.0  # in monotonic seconds
+    _bytes = 0
+    _has_body = False  # `message` may still contain the records of an earlier `build_body`
+    _in_parts = False  # whether the latest `build_body` was allowed to split the body into parts
+    _creates_root: bool | None = None  # whether the root's record had no base revision at its first conflict
+    _vote_sent = False  # if true, the leader may hold locks that `abort` must release
+
+    def __init__(
+        self, storage: Storage, transaction: Any, tid: bytes | None, status: str | bytes, epoch: int
+    ) -> None:
+        self.storage = storage
+        self.epoch = epoch
+        self.transaction = transaction
+        self.transaction_id = os.urandom(16)
+        self.message = build_header(transaction, tid, status)
+        self.restoring = bool(tid)
+        self._limits = storage.cluster.limits
+        self.records: MutableMapping[bytes, Record] = {}  # the changed objects, by oid
+        self._checks: dict[bytes, bytes] = {}
+        self._restored: set[bytes] = set()  # oids of restored records, which are not checked for conflicts
+        self._undo_bases: dict[bytes, bytes] = {}  # the serial that each undone object's record is based on
+        # The oids whose conflicts were resolved. They outlast a failed vote, as the merged records do.
+        self._resolved: dict[bytes, None] = {}
+
+    @property
+    def active(self) -> ActiveTransaction:
+        """The transaction itself, as in `VotedTransaction`."""
+        return self
+
+    @property
+    def _name(self) -> str:
+        """The name of the transaction in error messages."""
+        return f"transaction {self.message.tid.hex()}" if self.restoring else "transaction"
+
+    def store(self, oid: bytes, serial: bytes | None, data: bytes) -> None:
+        # A record that replaces an undo's record derives from the revision that the undo read. With a later serial
+        # as its base, the record would pass the vote and overwrite a change that was committed since then.
+        if self._undo_bases and serial and (base := self._undo_bases.get(oid)) and serial > base:
+            self.storage.cluster.metrics.count_conflict("write")
+            raise POSException.ConflictError(oid=oid, serials=(serial, base))
+        if isinstance(data, bytes) and may_be_indexed(data) and not hasattr(self.transaction, "maintains_indexes"):
+            _warn_of_unindexed_write(self.storage.getName())
+        self._put(Record(oid, serial or Z64, data))
+
+    def restore(self, oid: bytes, data: bytes | None, hint: bytes | None) -> None:
+        self._put(Record(oid, data=data or b"", no_data=data is None, data_tid=hint or b""))
+        self._restored.add(oid)
+
+    def delete(self, oid: bytes, serial: bytes) -> None:
+        require_history_support(self.storage.cluster)
+        if (serial or Z64) == Z64:  # no revision has this serial
+            raise POSException.ConflictError(oid=oid, serials=(self.storage.getTid(oid), Z64))
+        self._put(Record(oid, serial, no_data=True))
+
+    def undo(self, tid: bytes, leave: Callable[[bytes], bool]) -> list[bytes]:
+        """Store the records that undo transaction `tid`, and return their oids. See `ClientStorage.undo`.
+
+        If this raises UndoError, the transaction is unchanged.
+        """
+        storage = self.storage
+        require_history_support(storage.cluster)
+        with zodb_errors():  # the undo must see all transactions that were committed before
+            point = storage.cluster.read_point()
+            storage.cluster.invalidations.wait_for(point, storage.delivery_timeout)
+        reader = SnapshotReader(storage.cluster, point)
+        records = Undo(reader, tid, self.records, storage, leave).build_records()
+        for record in records:
+            self._put(record)
+            self._undo_bases[record.oid] = record.base_serial
+        return [record.oid for record in records]
+
+    def check(self, oid: bytes, serial: bytes) -> None:
+        # Keep the first serial that was read. If a later serial differs, the object has changed, and the check
+        # must fail.
+        self._checks.setdefault(oid, serial)
+
+    def mark_conflict(self, oid: bytes) -> None:
+        """Record that the application's transaction has a conflict on `oid`, which may be in another database."""
+        self.conflict_oid = oid if oid in self.records or oid in self._checks else b""
+
+    def list_existing_objects(self) -> dict[bytes, bool]:
+        """Return up to MAX_RESERVED_OIDS existing objects, and whether each is written or only checked."""
+        records = self.records
+        written = (oid for oid in records if (records[oid].base_serial or Z64) != Z64)
+        oids = chain([self.conflict_oid] if self.conflict_oid else [], written, self._checks)
+        return {oid: oid in records for oid in islice(oids, MAX_RESERVED_OIDS)}
+
+    def list_contended_objects(self) -> dict[bytes, bool]:
+        """Like `list_existing_objects`, but only the objects on which a retry could lose a conflict."""
+        objects = self.list_existing_objects()
+        for oid in objects.keys() - self._checks.keys() - {self.conflict_oid or b""}:
+            data = self.records[oid].data
+            found = record_class(self.storage._crs_untransform_record_data(data)) if data else None
+            if found is not None and found.module in SELF_RESOLVING_MODULES:
+                del objects[oid]
+        return objects
+
+    def discard(self, oids: Iterable[bytes]) -> None:
+        self.conflict_oid = None  # the caller is handling the conflict
+        for oid in oids:
+            self._checks.pop(oid, None)
+            self._resolved.pop(oid, None)
+            self._undo_bases.pop(oid, None)
+            if self.blobs is not None:
+                self.blobs.discard(oid)
+            record = self.records.pop(oid, None)
+            if record is not None:
+                self._bytes -= len(record.data)
+
+    def _put(self, record: Record) -> None:
+        limits = self._limits
+        size = len(record.data)
+        if limits.max_record_bytes and size > limits.max_record_bytes:
+            whose = self._name if self.restoring else ""
+            raise record_too_large(record.oid, size, limits.max_record_bytes, whose)
+        earlier = self.records.pop(record.oid, None)
+        self._bytes += size - (len(earlier.data) if earlier is not None else 0)
+        if limits.max_transaction_bytes and self._bytes > limits.max_transaction_bytes:
+            objects = len(self.records) + 1
+            raise transaction_too_large(self._name, self._bytes, objects, limits.max_transaction_bytes)
+        if self.blobs is not None:
+            self.blobs.discard(record.oid)
+        self._restored.discard(record.oid)
+        records = self.records
+        records[record.oid] = record
+        if (self._bytes > MAX_MEMORY_BYTES or len(records) > MAX_MEMORY_RECORDS) and type(records) is dict:
+            self.records = SpooledRecords(records.values())
+
+    def build_body(self) -> Body:
+        """Upload the blobs and serialize the transaction, in parts if it is large.
+
+        Raises RecordTooLarge if the transaction exceeds the cluster's limit.
+        """
+        if self.blobs is not None:
+            for oid, blob in self.blobs.upload().items():
+                if (record := self.records[oid]).blob is not blob:
+                    self.records[oid] = record._replace(blob=blob)
+        if self._has_body:
+            del self.message.records[:], self.message.checks[:]
+        self._has_body = True
+        checks: dict[bytes, bytes] = {}
+        if self._checks:
+            checks = {oid: serial for oid, serial in self._checks.items() if oid not in self.records}
+        if self.restoring:  # nodes ignore the base serials of restored records
+            checks |= {oid: self.records[oid].base_serial or Z64 for oid in self._stored_oids()}
+        self._in_parts = self._limits.level >= PARTS_LEVEL
+        body = make_body(self.message, self.records, checks, self._in_parts)
+        limit = self._limits.max_transaction_bytes
+        if limit and body_size(body) > limit:
+            raise transaction_too_large(self._name, body_size(body), len(self.records), limit)
+        return body
+
+    def vote(self) -> VotedTransaction:
+        """Have the leader check the transaction for conflicts and lock its objects.
+
+        Conflicts are resolved in the client, because only the client has the application's classes, and the vote
+        is then repeated. A transaction with an explicit tid is checked by the client instead of voting. Raises
+        ConflictError or ReadConflictError if a conflict cannot be resolved, and VoteTurnedBack.
+        """
+        if self.restoring:
+            settled = self._check_conflicts()
+            return VotedTransaction(self, self.build_body(), "", settled)
+        cluster = self.storage.cluster
+        reported: set[bytes] = set()
+        rounds = 0
+        while rounds < MAX_VOTE_ROUNDS:
+            body, conflicts, voted_at = self._send_vote()
+            if not conflicts:
+                return VotedTransaction(self, body, voted_at, list(self._resolved))
+            # The leader may report only some conflicts per round. After the first round, a round counts only if an
+            # already resolved object conflicts again.
+            rounds += not reported or any(failure.oid in reported for failure in conflicts)
+            for failure in conflicts:
+                reported.add(failure.oid)
+                if self._resolve(failure):
+                    self._resolved[failure.oid] = None
+        cluster.metrics.count_conflict("write")
+        raise self._conflict_error(conflicts[0])
+
+    def commit(self, callback: Callable[[bytes], object]) -> tuple[bytes, list[bytes]]:
+        """Commit in one phase. Return the tid, and the oids whose conflicts were resolved.
+
+        Falls back to a separate vote after a conflict.
+        """
+        if self.storage.cluster.local_node is None:
+            try:
+                return VotedTransaction(self, self.build_body(), "", []).finish(callback), list(self._resolved)
+            except POSException.ConflictError as error:
+                refused = error.__cause__
+                known = isinstance(refused, RequestRefused) and refused.reason in (pb.CONFLICT, pb.READ_CONFLICT)
+                if not known:
+                    raise
+        voted = self.vote()
+        return voted.finish(callback), voted.resolved
+
+    def _stored_oids(self) -> list[bytes]:
+        """Return the oids of the changed objects, excluding restored records."""
+        return [oid for oid in self.records if oid not in self._restored]
+
+    def _check_conflicts(self) -> list[bytes]:
+        """Check a transaction with an explicit tid for conflicts, instead of voting. Return the resolved oids.
+
+        If the objects change after this check, the finish raises ReadConflictError.
+        """
+        stored = {oid: self.records[oid].base_serial for oid in self._stored_oids()}
+        read = {oid: serial for oid, serial in self._checks.items() if oid not in self.records}
+        if not stored and not read:
+            return []
+        resolved = []
+        with zodb_errors():
+            reader = SnapshotReader(self.storage.cluster, self.storage.cluster.read_point())
+        for oid, found in reader.load_before([*read, *stored], reader.end).items():
+            expected = (read if oid in read else stored)[oid] or Z64
+            serial = found.serial or Z64
+            if serial != expected:
+                reason = pb.READ_CONFLICT if oid in read else pb.CONFLICT
+                failure = pb.Failure(reason=reason, oid=oid, serial=serial, expected_serial=expected)
+                failure.data = found.data or b""
+                if self._resolve(failure):
+                    resolved.append(oid)
+        return resolved
+
+    def _send_vote(self) -> tuple[Body, Sequence[pb.Failure], str]:
+        """Send the vote. Return the body, the conflicts that the leader found, and the leader's address."""
+        cluster = self.storage.cluster
+        for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
+            body = self.build_body()
+            self._vote_sent = True
+            node = cluster.local_node
+            if node is not None and isinstance(body, bytes) and (address := self._vote_local(node, body)):
+                return body, (), address
+            try:
+                event, address = (cluster.tracing or cluster).call_leader(
+                    vote_call(self.transaction_id, body, self.ticket), epoch=self.epoch
+                )
+            except ClusterError as error:
+                _raise_if_turned_back(error)
+                if not left or not self.prepare_retry(error):
+                    raise to_zodb_error(error) from error
+            else:
+                self._vote_sent = not event.vote.conflicts  # without conflicts, the leader now holds locks
+                return body, event.vote.conflicts, address
+        raise AssertionError("unreachable: the last attempt returns or raises")
+
+    def _vote_local(self, node: LocalNode, body: bytes) -> str:
+        """Vote directly on an in-process node, and return its address.
+
+        This works only for transactions that just store new revisions. Returns "" if the vote must be sent as a
+        normal request.
+        """
+        cluster = self.storage.cluster
+        if cluster.tracing is not None or len(self.message.status) > 1:
+            return ""
+        written: dict[bytes, bytes] = {}
+        for oid, serial, _data, no_data, data_tid, blob in self.records.values():
+            if no_data or data_tid or blob is not None:
+                return ""
+            written[oid] = serial
+        checked = (
+            {oid: serial for oid, serial in self._checks.items() if oid not in written} if self._checks else {}
+        )
+        is_current = self.epoch == cluster.invalidations.accepted_epoch
+        return (
+            cluster.addresses[0] if is_current and node.vote(self.transaction_id, body, written, checked) else ""
+        )
+
+    def prepare_retry(self, error: ClusterError) -> bool:
+        """Return whether a rebuilt body might be accepted after `error`, and if so prepare for rebuilding it.
+
+        That is the case if the cluster has discarded blob uploads, which are then repeated, or if all members have
+        just started to support multipart transactions.
+        """
+        if not isinstance(error, RequestRefused):
+            return False
+        if error.reason == pb.NO_UPLOAD and self.blobs is not None:
+            self.blobs.discard_uploads()
+            return True
+        with suppress(ClusterError):  # on failure, the caller reports the original error
+            if (
+                error.reason == pb.TOO_LARGE
+                and not self._in_parts
+                and self.storage.cluster.supports_level(PARTS_LEVEL)
+            ):
+                self._limits = self.storage.cluster.limits
+                return True
+        return False
+
+    def _resolve(self, failure: pb.Failure) -> bool:
+        """Replace a conflicting record with a resolved one that is based on the committed revision.
+
+        Returns False if no merge was needed. As in FileStorage, an object that the cluster does not have is stored
+        as a new object: it was removed by a pack, or is in the base of a DemoStorage.
+        """
+        metrics = self.storage.cluster.metrics
+        record = self.records.get(failure.oid)
+        if failure.reason == pb.READ_CONFLICT or record is None:
+            metrics.count_conflict("read")
+            raise conflict_error(failure)
+        if failure.oid in self._checks:  # the transaction also required that the object had not changed
+            metrics.count_conflict("write")
+            raise self._conflict_error(failure)
+        committed = failure.serial or Z64
+        if failure.oid in self._restored:
+            self.records[failure.oid] = record._replace(base_serial=committed)
+            return False
+        base = record.base_serial or Z64
+        if record.oid == Z64 and self._creates_root is None:
+            self._creates_root = base == Z64
+        if committed == Z64 != base:
+            if record.no_data:
+                raise POSException.POSKeyError(record.oid)  # there is nothing to delete
+            self.records[record.oid] = record._replace(base_serial=Z64)  # `_put` would discard the record's blob
+            return False
+        # Two new objects with the same oid have no common ancestor to merge from. The empty root is an exception,
+        # because every process that finds no root creates one. A transaction that empties an existing root stores
+        # the same record, but must not be dropped in favor of the other change.
+        is_new_root = (
+            record.oid == Z64
+            and self._creates_root
+            and self.storage._crs_untransform_record_data(record.data) == NEW_ROOT
+        )
+        # Deletions and blobs cannot be merged.
+        mergeable = (base != Z64 or is_new_root) and not record.no_data and record.blob is None
+        theirs = failure.data or (self._load_committed(failure) if mergeable else b"")
+        if not mergeable or not theirs:
+            metrics.count_conflict("write")
+            raise self._conflict_error(failure)
+        if is_new_root:
+            self._put(Record(record.oid, committed, theirs))
+            return True
+        try:
+            data = self.storage.tryToResolveConflict(failure.oid, committed, base, record.data, theirs)
+        except POSException.ConflictError:
+            metrics.count_conflict("write")
+            raise
+        metrics.count_conflict("resolved")
+        self._put(Record(record.oid, committed, data))
+        return True
+
+    def _load_committed(self, failure: pb.Failure) -> bytes:
+        """Load a conflicting record that was too large for the leader's response.
+
+        Returns b"" if the object was deleted.
+        """
+        request = pb.LoadSerial(oid=failure.oid, serial=failure.serial, at_least=failure.serial)
+        try:
+            with zodb_errors():
+                return self.storage.cluster.read(Call("load_serial", request), failure.serial).record.data
+        except POSException.POSKeyError:
+            return b""
+
+    def _conflict_error(self, failure: pb.Failure) -> Exception:
+        """Return the conflict error, with the rejected record decoded from any storage wrapper's format."""
+        data = self.records[failure.oid].data
+        return conflict_error(failure, self.storage._crs_untransform_record_data(data) if data else None)
+
+    def abort(self) -> None:
+        if self._vote_sent:
+            self.storage.cluster.notify("", Call("abort", pb.Abort(transaction_id=self.transaction_id)))
+        if self.blobs is not None:
+            self.blobs.discard_uploads()
+
+
+class VotedTransaction:
+    """A transaction that is ready to commit, and that must be either finished or aborted.
+
+    The leader has locked its objects, unless it commits in one phase or has an explicit tid.
+    """
+
+    host_id = ""  # of the cluster in which the transaction voted; set by `join_group`
+    _group: tuple[GroupKey, list[VotedTransaction]] | None = None
+    _is_aborted = False
+    _is_joint = False  # set once a joint commit has begun; the transaction must then never commit on its own
+    _joint_tid = b""  # set once a joint commit has committed this transaction
+    _joint_participants: Sequence[Participant] = ()
+
+    def __init__(self, active: ActiveTransaction, body: Body, voted_at: str, resolved: list[bytes]) -> None:
+        self.storage = active.storage
+        self.cluster = active.storage.cluster
+        self.transaction = active.transaction
+        self.transaction_id = active.transaction_id
+        self.resolved = resolved
+        self.blobs = active.blobs
+        self.active = active
+        self._body = body
+        self._voted_at = voted_at
+
+    def join_group(self) -> None:
+        """Make this transaction commit atomically with the other databases of the application's transaction.
+
+        Raises InvalidRequest if there are too many. The caller must then abort the transaction.
+        """
+        if self._voted_at:
+            self.host_id = self.cluster.limits.host_id
+            self._group = _votes.add(self.transaction, self)
+
+    def withdraw(self) -> None:
+        """Release the vote's locks at the leader until `repeat` is called."""
+        self.cluster.notify(self._voted_at, Call("abort", pb.Abort(transaction_id=self.transaction_id)))
+        # The leader refuses an aborted id. A new id is safe, because nothing was proposed under the old one.
+        self.transaction_id = self.active.transaction_id = os.urandom(16)
+
+    def repeat(self) -> None:
+        """Vote again after `withdraw`.
+
+        A new conflict raises even if it could be merged, because ZODB has already received the resolved oids.
+        """
+        self._body, conflicts, self._voted_at = self.active._send_vote()
+        if conflicts:
+            raise conflict_error(conflicts[0])
+
+    def finish(self, callback: Callable[[bytes], object]) -> bytes:
+        """Commit the transaction, and return its tid. `callback(tid)` runs before any thread sees the changes.
+
+        After any error other than CommitOutcomeUnknown, the caller must abort the transaction.
+
+        Raises:
+            ConflictError: The locks were lost in a failover or expired, and the objects have changed.
+            CommitOutcomeUnknown: No node confirmed the outcome in time.
+        """
+        storage, records = self.storage, self.active.records
+        invalidations = storage.cluster.invalidations
+        try:
+            if (membership := self._group) is not None:
+                key, group = membership
+                _votes.pop(key, None)
+                self._group = None  # avoids a reference cycle
+                if len(group) > 1 and not self._is_joint:
+                    _commit_with_partners(self, group)
+            if not (tid := self._joint_tid):
+                if self._is_joint:
+                    raise POSException.StorageTransactionError(
+                        "cannot finish the transaction: its commit in another database did not succeed"
+                    )
+                self._hold_invalidation()
+                tid = self._commit()
+            if self.blobs is not None:
+                self.blobs.commit(tid)  # must happen before any thread can load the blobs
+            try:
+                invalidations.finish(tid, callback, storage.delivery_timeout)
+            except ClusterError as error:
+                raise to_zodb_error(
+                    unknown_outcome(self._joint_participants, error)
+                    if self._joint_tid
+                    else error_after_send(error, self.transaction_id, self._body, self.active.epoch)
+                ) from error
+        except BaseException as error:
+            invalidations.release()
+            if self.blobs is not None and isinstance(error, CommitOutcomeUnknown):
+                self.blobs.keep_uploads()
+            raise
+        # spooled records would flood the cache
+        caches = type(records) is dict and storage.cluster.local_node is None
+        for record in records.values() if caches else ():
+            if not record.no_data:
+                storage.cache.store(record.oid, record.data, tid, None, tid)
+        return tid
+
+    def _hold_invalidation(self) -> None:
+        try:
+            self.cluster.invalidations.hold(self.active.records.keys())
+        except ClusterError as error:
+            raise to_zodb_error(error) from error
+
+    def _commit(self) -> bytes:
+        cluster = self.storage.cluster
+        ticket = 0 if self._voted_at else self.active.ticket
+        for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
+            try:
+                return (cluster.tracing or cluster).commit(
+                    self.transaction_id,
+                    self._body,
+                    voted_at=self._voted_at,
+                    epoch=self.active.epoch,
+                    ticket=ticket,
+                )
+            except ClusterError as error:
+                _raise_if_turned_back(error)
+                if not left or not self.active.prepare_retry(error):
+                    raise to_zodb_error(error) from error
+                self._body, self._voted_at, ticket = self.active.build_body(), "", 0
+        raise AssertionError("unreachable: the last attempt returns or raises")
+
+    def abort(self) -> None:
+        self._is_aborted = True
+        if (membership := self._group) is not None:
+            key, group = membership
+            if all(each._is_aborted for each in group):
+                _votes.pop(key, None)
+            self._group = None
+        if self._joint_tid:
+            log.warning(
+                "transaction %s cannot be aborted: it was already committed together with other databases",
+                self._joint_tid.hex(),
+            )
+        elif self._voted_at:
+            call = Call("abort", pb.Abort(transaction_id=self.transaction_id))
+            self.storage.cluster.notify(self._voted_at, call)
+        if self.blobs is not None:
+            self.blobs.discard_uploads()
+
+
+_votes: VoteGroups[VotedTransaction] = VoteGroups()
+
+
+def _commit_with_partners(vote: VotedTransaction, group: list[VotedTransaction]) -> None:
+    """Commit `vote` together with the votes of its group that are in the same cluster, if there are any."""
+    partners = in_same_cluster(vote, [each for each in group if not each._is_joint])
+    if any(each._is_aborted for each in partners):
+        raise POSException.StorageTransactionError(
+            "cannot finish the transaction: it was aborted in another database of the cluster, for example "
+            "because that database was closed. Nothing was committed in this cluster"
+        )
+    if partners:
+        _commit_jointly([vote, *partners])
+
+
+def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
+    """Commit voted transactions atomically. Each one's `finish` then only delivers the tid."""
+    try:
+        for each in votes:
+            each._is_joint = True
+            each._hold_invalidation()
+        for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
+            participants = [
+                Participant(each.cluster, each.transaction_id, each._body, each._voted_at, each.active.epoch)
+                for each in votes
+            ]
+            try:
+                tid = commit_jointly(participants)
+                break
+            except ParticipantFailed as failed:
+                vote = votes[failed.position]
+                if not left or not vote.active.prepare_retry(failed.error):
+                    raise to_zodb_error(failed.error) from failed.error
+                vote._body = vote.active.build_body()
+                for each in votes:
+                    each._voted_at = ""
+            except ClusterError as error:
+                raise to_zodb_error(error) from error
+    except BaseException as failure:
+        for each in votes:
+            each.cluster.invalidations.release()
+            if each.blobs is not None and isinstance(failure, CommitOutcomeUnknown):
+                each.blobs.keep_uploads()
+        raise
+    for each in votes:
+        each._joint_tid, each._joint_participants = tid, participants
+
+
+Phase = ActiveTransaction | VotedTransaction

@@ -1,0 +1,1 @@
+"""A storage's access to earlier states: object histories, transactions and undo."""

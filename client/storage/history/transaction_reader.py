@@ -1,0 +1,230 @@
+"""The reader of a cluster's committed transactions, as pages, as ZODB's transactions, or with pack events.
+
+A range of transactions takes several requests, and a pack can *overtake* the reader in between: a pack to a tid
+after the end of the range removes revisions that were current at that end, and that the reader has not seen yet.
+Every caller therefore says what happens then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+import zope.interface
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.errors import ClusterError, RequestRefused
+from raftstorage.client.zodb import DataRecord, POSException, TransactionRecord, interfaces
+from raftstorage.proto import PIECES_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64, next_tid
+
+from ..errors import zodb_errors
+
+PAGE_BYTES = 4 << 20
+
+
+class GapAhead(NamedTuple):
+    """The next transactions are inside a gap in the history, so a copy is inconsistent until the tid `end`."""
+
+    end: bytes
+
+
+#: A transaction, a pack event, a gap, or a tid. A tid means that the database was packed up to it before the
+#: reader got there, so a copy is consistent only from that tid on.
+Event: TypeAlias = "TransactionRecord | pb.PackEvent | GapAhead | bytes"
+
+
+class _StoredRecord(DataRecord):
+    """A record of a committed transaction. `blob` has the size and CRC32C of its blob, or is None."""
+
+    def __init__(self, tid: bytes, record: pb.StoredRecord) -> None:
+        super().__init__(record.oid, tid, None if record.no_data else record.data, record.data_tid or None)
+        self.blob = record.blob if record.HasField("blob") else None
+
+
+@zope.interface.implementer(interfaces.IStorageTransactionInformation)
+class CommittedTransaction(TransactionRecord):
+    """A committed transaction, whose records can be iterated over repeatedly. The extension bytes are preserved.
+
+    For a large transaction, `rest` fetches the records that did not fit into `message`.
+    """
+
+    def __init__(
+        self,
+        message: pb.CommittedTransaction,
+        rest: Callable[[], Iterator[pb.Transactions]] = lambda: iter(()),
+    ) -> None:
+        super().__init__(
+            message.tid,
+            message.status.decode("latin-1") or " ",
+            message.user,
+            message.description,
+            message.extension,
+        )
+        self.transaction_id = message.transaction_id
+        self._records = message.records
+        self._rest = rest
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the records. They are created again for each iteration, because HexStorage modifies them."""
+        for record in self._records:
+            yield _StoredRecord(self.tid, record)
+        for page in self._rest():
+            for more in page.transactions:
+                for record in more.records:
+                    yield _StoredRecord(self.tid, record)
+
+
+class TransactionReader:
+    """Reads ranges of transactions. `start` and `stop` are inclusive in all methods.
+
+    Args:
+        cluster: The cluster to read from.
+        at_least: Read only from replicas that have applied this tid.
+        on_pack: With "raise", a pack that overtakes the reader raises ReadConflictError. With "continue", the
+            reader returns what is left, and a caller that makes a copy must read on to the tid of the pack.
+        known_pack: Packs up to this tid do not count as overtaking. None means the pack that the first page finds.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        at_least: bytes,
+        *,
+        on_pack: Literal["raise", "continue"],
+        known_pack: bytes | None = None,
+    ) -> None:
+        self._cluster = cluster
+        self._at_least = at_least
+        self._on_pack = on_pack
+        self._known_pack = known_pack
+
+    def pages(
+        self,
+        start: bytes,
+        stop: bytes,
+        *,
+        only_oids: bool = False,
+        only_local_blobs: bool = False,
+        packs_after: int | None = None,
+    ) -> Iterator[pb.Transactions]:
+        """Yield the nodes' responses. A large transaction spans several pages.
+
+        For the options, see ReadTransactions in storage.proto.
+        """
+        request = pb.ReadTransactions(
+            start=start, stop=stop, only_oids=only_oids, only_local_blobs=only_local_blobs, packs_after=packs_after
+        )
+        return self._read_pages(request, stop)
+
+    def transactions(self, start: bytes, stop: bytes) -> Iterator[CommittedTransaction]:
+        """Yield whole transactions. The records of a large transaction are fetched while they are iterated."""
+        events = self._read_events(pb.ReadTransactions(start=start, stop=stop))
+        return (each for each in events if isinstance(each, CommittedTransaction))
+
+    def events(self, last: bytes, packs: int, point: bytes) -> Iterator[Event]:
+        """Yield the events after transaction `last` and pack number `packs`, up to transaction `point`.
+
+        The pack events that directly follow `point` are included. Iterating over a large transaction raises
+        ClusterError if a pack interferes, because no event can announce that pack. Read the transaction again.
+        """
+        stop = next_tid(point)  # pack events after a transaction are delivered with the next tid
+        return self._read_events(
+            pb.ReadTransactions(start=next_tid(last), stop=stop, packs_after=packs, with_ids=True)
+        )
+
+    def _read_events(self, request: pb.ReadTransactions) -> Iterator[Event]:
+        unread, whole_from, gap_end = request.start, Z64, Z64
+        while unread <= request.stop:
+            request.start, request.position = unread, 0
+            for page in self._read_pages(request, request.stop):
+                if page.packed >= unread and page.packed > whole_from:
+                    whole_from = page.packed
+                    yield whole_from
+                packs = deque(page.packs)
+                for number, each in enumerate(page.transactions, 1):
+                    while packs and packs[0].after < each.tid:
+                        request.packs_after = packs[0].number
+                        yield packs.popleft()
+                    if each.gap_end > gap_end:
+                        gap_end = each.gap_end
+                        yield GapAhead(gap_end)
+                    unread = next_tid(each.tid)
+                    if page.position > 0 and number == len(page.transactions):
+                        yield CommittedTransaction(each, partial(self._read_remainder, request, page))
+                    else:
+                        yield CommittedTransaction(each)
+                if page.position > 0:
+                    break  # restart paging after the large transaction
+                yield from packs
+            else:
+                return
+
+    def _read_remainder(self, request: pb.ReadTransactions, first: pb.Transactions) -> Iterator[pb.Transactions]:
+        """Yield the remaining pages of the large transaction that the page `first` ends with."""
+        tid = first.transactions[-1].tid
+        remainder = pb.ReadTransactions(start=tid, stop=tid, position=first.position)
+        for page in self._read_pages(remainder, request.stop):
+            if request.HasField("packs_after") and first.packed < page.packed >= tid:
+                raise ClusterError(
+                    f"the source was packed while transaction {tid.hex()} was being read, and may have lost "
+                    "some of its records"
+                )
+            yield page
+
+    def _read_pages(self, request: pb.ReadTransactions, end: bytes) -> Iterator[pb.Transactions]:
+        """Yield the pages for `request`, and advance the request. `end` is the last tid of the caller's range."""
+        while request.start <= request.stop:
+            page = self._fetch_page(request)
+            if self._known_pack is None:
+                self._known_pack = page.packed
+            if self._on_pack == "raise" and page.packed > max(end, self._known_pack):
+                raise POSException.ReadConflictError(
+                    f"cannot read the transactions up to {end.hex()}: a pack to {page.packed.hex()} has overtaken "
+                    "the reader, so what it has read is incomplete. Start again, or copy the database with "
+                    "`raftstorage export`, which tolerates packs"
+                )
+            yield page
+            if not page.more or not (page.next or page.transactions or page.packs):
+                return
+            read = page.transactions[-1].tid if page.transactions else Z64
+            # Continue after the pack, because another replica may still have transactions that the pack removed.
+            if page.packs:
+                request.packs_after, read = page.packs[-1].number, max(read, page.packs[-1].after)
+            request.start, request.position = page.next or next_tid(read), page.position
+
+    def _fetch_page(self, selection: pb.ReadTransactions) -> pb.Transactions:
+        cluster, at_least = self._cluster, self._at_least
+        request = pb.ReadTransactions(max_bytes=PAGE_BYTES, at_least=at_least, leaves_large=True)
+        request.MergeFrom(selection)
+        # Split transactions only if all nodes support it: an older node would restart a transaction from its
+        # beginning.
+        request.in_pieces = cluster.limits.level >= PIECES_LEVEL
+        with zodb_errors():
+            page = cluster.read(Call("read_transactions", request), at_least).transactions
+            records = ((each, each, of.tid) for of in page.transactions for each in of.records)
+            if not fill_large_records(cluster, records):
+                request.leaves_large = False
+                page = cluster.read(Call("read_transactions", request), at_least).transactions
+        return page
+
+
+def fill_large_records(cluster: Cluster, records: Iterable[tuple[Any, Any, bytes]]) -> bool:
+    """Load the data of the large records that a batch response has omitted.
+
+    Each item of `records` is the message with the `large` flag, the message whose `data` to fill, and the serial.
+    Returns False if a concurrent pack has removed a record; the caller must then request all data in one response.
+    """
+    for found, whole, serial in records:
+        if found.large:
+            call = Call("load_serial", pb.LoadSerial(oid=found.oid, serial=serial, at_least=serial))
+            try:
+                whole.data = cluster.read(call, serial).record.data
+            except RequestRefused as refused:
+                if refused.reason not in (pb.NO_SUCH_OBJECT, pb.PACKED):
+                    raise
+                return False
+            found.large = 0
+    return True

@@ -1,0 +1,1 @@
+"""The read path of a storage: loads, read-ahead and prefetching."""

@@ -1,0 +1,212 @@
+"""Loading of objects, from the client's cache or from a replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+
+from raftstorage.client.cache import RecordCache
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.errors import ClusterError, RequestRefused
+from raftstorage.client.zodb import POSException
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, previous_tid
+
+from ..errors import PackedAway, to_zodb_error, zodb_errors
+from ..guards import check_load_snapshot, check_not_interrupting_cache, veto_zodb_commit
+from ..history.snapshot_reader import SnapshotReader
+from .readahead import ReadAhead
+from .warm_start import WarmStart
+
+#: `previous_tid`, memoized because all loads of a transaction use the same tid.
+_preceding = lru_cache(128)(previous_tid)
+
+
+class Loader:
+    """Loads revisions from an in-process node, the cache, the read-ahead buffers or a replica, in that order.
+
+    `cache` receives every invalidation in tid order, before `latest_tid` returns that tid.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        cache: RecordCache,
+        max_read_ahead: int,
+        latest_tid: Callable[[], bytes],
+        *,
+        warm_start: bool,
+    ) -> None:
+        self.cluster = cluster
+        self.cache = cache
+        self.read_ahead = ReadAhead(cluster, cache, max_read_ahead)
+        starts_warm = warm_start and self.read_ahead.max_objects and not cluster.is_embedded
+        self.warm_start = WarmStart(cluster, cache, self.read_ahead) if starts_warm else None
+        self._latest_tid = latest_tid
+
+    def close(self) -> None:
+        """Report the latest loads for the warm start of other clients. Call this before closing the cluster."""
+        if self.warm_start is not None:
+            self.warm_start.close()
+
+    def load_before(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:
+        """Load an object's latest revision before `tid`."""
+        cluster = self.cluster
+        before, clamped = tid, False
+        if _preceding(tid) > cluster.invalidations.last:
+            before, clamped = self._clamp_tid(tid)
+        if cluster.invalidations.accepted_epoch:
+            check_load_snapshot(cluster.invalidations, oid, tid)
+        node = cluster.local_node
+        if node is not None and (found := node.load(oid, before)) is not None:
+            self.cache.misses += 1
+            data, serial, next_serial = found
+            return data, serial, None if clamped else next_serial
+        if (warm_start := self.warm_start) is not None and warm_start.is_recording:
+            warm_start.record_load(oid)
+        ahead = self.read_ahead if node is None else None
+        cached = self.cache.load_before(oid, before)
+        if (cached is None or oid in self.read_ahead.expected) and self.read_ahead.is_locked():
+            check_not_interrupting_cache()
+        if cached is None and ahead is not None:
+            found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
+            if found is None and oid in ahead.expected:
+                ahead.wait_if_in_flight(oid)
+                found = ahead.load_buffered(oid, before)
+                if found is None and self.cache.has(oid, before):
+                    cached = self.cache.load_before(oid, before)
+            if found is not None:
+                return (found[0], found[1], None) if clamped else found
+        if cached is not None:
+            if ahead is not None and oid in ahead.expected:
+                ahead.on_expected_hit(oid, cached.data, before)
+            # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
+            return cached[:] if not clamped else (cached.data, cached.serial, None)
+        siblings = ahead.choose_siblings(oid, before) if ahead is not None and ahead.max_objects else None
+        try:
+            record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids)
+        except RequestRefused:
+            self._raise_if_deleted(oid)
+            veto_zodb_commit(None)
+            return None
+        except BaseException as error:
+            veto_zodb_commit(error)
+            raise
+        if cluster.invalidations.accepted_epoch:
+            check_load_snapshot(cluster.invalidations, oid, tid)
+        if not record.serial:
+            # Another process created the root after this snapshot. POSKeyError makes `ZODB.DB` create a root, and
+            # the commit of that root then finds the existing root.
+            if oid == Z64:
+                raise POSException.POSKeyError(oid)
+            veto_zodb_commit(None)
+            return None
+        next_serial = record.next_serial or None
+        data = record.data
+        self.cache.store(oid, data, record.serial, next_serial, as_of)
+        if ahead is not None and ahead.max_objects:
+            ahead.on_fetched(oid, record, as_of, siblings)
+        if clamped:
+            next_serial = None  # the next revision is after lastTransaction()
+        return data, record.serial, next_serial
+
+    def _load_from_cluster(self, oid: bytes, before: bytes, siblings: Sequence[bytes]) -> tuple[pb.Record, bytes]:
+        """Fetch the latest revision before `before`, and if possible those of `siblings`.
+
+        Return the record, and the tid as of which it is known to be valid.
+
+        Raises POSKeyError if the object does not exist, and RequestRefused if a pack has removed the revision.
+        """
+        last = self.cluster.invalidations.last
+        as_of = last if before == Z64 else _preceding(before)
+        try:
+            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since, siblings), as_of
+        except RequestRefused as refused:
+            if refused.reason == pb.PACKED:
+                raise
+            if refused.reason != pb.NO_SUCH_OBJECT:
+                raise to_zodb_error(refused) from refused
+            if as_of >= last:
+                raise POSException.POSKeyError(oid) from None
+        except ClusterError as error:
+            raise to_zodb_error(error) from error
+        # The object may have been created later. Check with a replica that has applied `last`.
+        with zodb_errors(oid, unless={pb.PACKED}):
+            return self.cluster.load(oid, before, last, self.cache.unchanged_since), last
+
+    def _clamp_tid(self, tid: bytes) -> tuple[bytes, bool]:
+        """Limit `tid` to the tid just after `lastTransaction()`. Also return whether `tid` was lowered."""
+        last = self.cluster.invalidations.last
+        if _preceding(tid) > last:
+            # A connection may have seen `tid` during a delivery of invalidations that has not finished. This call
+            # completes that delivery.
+            if self.cache.is_locked():
+                check_not_interrupting_cache()
+            last = self._latest_tid()
+            if _preceding(tid) > last:
+                return next_tid(last), True
+        return tid, False
+
+    def load_serial(self, oid: bytes, serial: bytes) -> bytes:
+        """Return the data that transaction `serial` wrote for an object."""
+        cached = self.cache.load_serial(oid, serial)
+        if cached is not None:
+            return cached
+        if (node := self.cluster.local_node) is not None:
+            found = node.load(oid, next_tid(serial))
+            if found is not None and found[1] == serial:
+                return found[0]
+        at_least = min(serial, self.cluster.invalidations.last)
+        with zodb_errors(oid):
+            call = Call("load_serial", pb.LoadSerial(oid=oid, serial=serial, at_least=at_least))
+            return self.cluster.read(call, at_least).record.data
+
+    def load_many_local(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:
+        """Load many objects in one call from an in-process node."""
+        node = self.cluster.local_node
+        if node is None or self.cluster.invalidations.is_stale(_preceding(tid)):
+            return {}
+        found = node.load_many(oids, self._clamp_tid(tid)[0])
+        self.cache.misses += len(found)
+        return found
+
+    def prefetch(self, oids: Iterable[bytes], tid: bytes) -> None:
+        """Start loading objects into the cache, without waiting."""
+        if self.cluster.local_node is not None:
+            return
+        with suppress(POSException.StorageError):
+            before, _ = self._clamp_tid(tid)
+            if self.read_ahead.is_locked():
+                check_not_interrupting_cache()
+            # ZODB passes None for an object that has not been saved.
+            valid = (oid for oid in oids if isinstance(oid, bytes) and len(oid) == 8)
+            self.read_ahead.prefetch((oid for oid in valid if not self.cache.has(oid, before)), before)
+
+    def load_at(self, oid: bytes, at: bytes) -> tuple[bytes | None, bytes, bytes | None]:
+        """Return an object's state as of a transaction, as proposed in ZODB#323."""
+        before = next_tid(min(at, AFTER_ALL_TIDS))
+        try:
+            found = self.load_before(oid, before)
+        except PackedAway:
+            raise
+        except POSException.POSKeyError:
+            gone = SnapshotReader(self.cluster, self.cluster.invalidations.last).load_before([oid], before)[oid]
+            return None, gone.serial or Z64, None
+        if found is not None:
+            return found
+        try:  # the object was created later, unless the node refuses the read because of a pack or a gap
+            self._load_from_cluster(oid, self._clamp_tid(before)[0], ())
+        except RequestRefused:
+            raise POSException.ReadConflictError("the requested revision was packed away", oid=oid) from None
+        return None, Z64, None
+
+    def _raise_if_deleted(self, oid: bytes) -> None:
+        """Raise PackedAway if an object whose requested revision was removed by a pack has also been deleted."""
+        last = self.cluster.invalidations.last
+        call = Call("load_before", pb.LoadBefore(oid=oid, before=AFTER_ALL_TIDS, at_least=last))
+        try:
+            with zodb_errors(oid, unless={pb.NO_SUCH_OBJECT}):
+                self.cluster.read(call, last)
+        except RequestRefused:
+            raise PackedAway(oid=oid) from None

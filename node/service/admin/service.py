@@ -1,0 +1,566 @@
+"""The Admin gRPC service (`admin.proto`): status, members, databases, leadership transfer and verification."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import grpc
+import grpc.aio
+from raftstorage.node.datadir.identity import NodeIdentity, is_instance
+from raftstorage.node.engine.catalog import DatabaseRow
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.types import OperationInterrupted, PackedError
+from raftstorage.node.engine.verify import DatabaseScan
+from raftstorage.node.membership.join import CALL_TIMEOUT_SECONDS, identify
+from raftstorage.node.membership.members import MembershipManager, NoSuchMember
+from raftstorage.node.options import OptionError, split_address
+from raftstorage.node.peers.clock import ClockReport
+from raftstorage.node.peers.handshake import is_dialable
+from raftstorage.node.raft.membership import MembershipError
+from raftstorage.node.raft.types import NotLeader, Role
+from raftstorage.node.replica.driver import Driver, LeadershipLost
+from raftstorage.node.replica.lag import Lag
+from raftstorage.node.rpc.admin_client import connect_admin
+from raftstorage.node.rpc.auth import CALLER, Caller
+from raftstorage.node.service.admin.catalog import CatalogAdmin
+from raftstorage.node.service.admin.errors import AdminError
+from raftstorage.node.service.storage import StorageService
+from raftstorage.node.service.tier import tier_status
+from raftstorage.node.service.writes.subscriptions import site_status, subscriber_statuses
+from raftstorage.node.versions import Versions, check_join_compatibility
+from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.raft_pb2 import Starts
+from raftstorage.proto.util.text import sanitize_text
+
+#: Verification works for SLICE_SECONDS at a time, then pauses for PAUSE_FACTOR times as long.
+SLICE_SECONDS = 0.001
+PAUSE_FACTOR = 3
+#: Interval between progress reports of a verification.
+REPORT_SECONDS = 0.5
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+INVITE_SECONDS = 60.0
+#: How long `Databases` waits for a read barrier. The caller then tries another node.
+BARRIER_TIMEOUT_SECONDS = 2.0
+#: Maximum number of characters of an invalid address or a request that are quoted in a message.
+MAX_SHOWN_LENGTH = 100
+
+
+class VerifyError(Exception):
+    """A verification cannot run or continue. Carries the gRPC status code and the reason."""
+
+    def __init__(self, code: grpc.StatusCode, reason: str) -> None:
+        super().__init__(reason)
+        self.code = code
+
+
+class Verifier:
+    """Reads a whole database in short time slices and reports corruption. Runs one verification at a time."""
+
+    def __init__(self) -> None:
+        self._busy = False
+
+    async def reports(self, engine: Engine, request: pb.VerifyRequest) -> AsyncIterator[pb.VerifyReport]:
+        """Verify the database and yield progress reports, the last of which has `done` set.
+
+        Raises VerifyError if the verification cannot run or is interrupted.
+        """
+        if self._busy:
+            raise VerifyError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "a verification is already running on this node; wait for it to finish",
+            )
+        self._busy = True
+        try:
+            verification = self._begin(engine, request)
+            try:
+                async for report in self._run(engine, verification):
+                    yield report
+            except OperationInterrupted:
+                raise VerifyError(
+                    grpc.StatusCode.UNAVAILABLE,
+                    "the database was packed or replaced during the verification; start again",
+                ) from None
+        finally:
+            self._busy = False
+
+    def _begin(self, engine: Engine, request: pb.VerifyRequest) -> DatabaseScan:
+        tid = request.tid or engine.last_tid
+        if len(tid) != 8:
+            raise VerifyError(grpc.StatusCode.INVALID_ARGUMENT, "a tid must have 8 bytes")
+        if tid > engine.last_tid:
+            raise VerifyError(
+                grpc.StatusCode.UNAVAILABLE, f"this node only has transactions up to {engine.last_tid.hex()}"
+            )
+        if engine.pack.collect and not engine.pack.is_collected:
+            # Verification must wait until the pack has identified all garbage. Until then, nodes that have applied
+            # different entries of the pack see different objects.
+            raise VerifyError(
+                grpc.StatusCode.UNAVAILABLE, "a pack is collecting garbage; try again when that phase has finished"
+            )
+        try:
+            return engine.start_verification(tid, request.references)
+        except PackedError as error:
+            raise VerifyError(
+                grpc.StatusCode.FAILED_PRECONDITION, f"the database is packed to {error.packed_tid.hex()}"
+            ) from None
+
+    async def _run(self, engine: Engine, verification: DatabaseScan) -> AsyncIterator[pb.VerifyReport]:
+        more = True
+        reported = time.monotonic()
+        while more:
+            begun = now = time.perf_counter()
+            while more and now - begun < SLICE_SECONDS:
+                more = verification.step()
+                now = time.perf_counter()
+            if not more or time.monotonic() - reported >= REPORT_SECONDS:
+                reported = time.monotonic()
+                yield _report(verification, engine.approximate_size()[1], done=not more)
+            await asyncio.sleep(PAUSE_FACTOR * (now - begun))
+
+
+def _report(verification: DatabaseScan, objects: int, *, done: bool) -> pb.VerifyReport:
+    report = pb.VerifyReport(
+        tid=verification.tid,
+        packed=verification.packed_tid,
+        records=verification.records,
+        bytes=verification.bytes_read,
+        blobs=verification.blobs,
+        objects=objects,
+        problems=verification.problems,
+        digest=verification.digest,
+        done=done,
+    )
+    verification.problems.clear()
+    return report
+
+
+@dataclass(frozen=True)
+class StatusSources:
+    """The sources of status information other than the driver.
+
+    They are functions, so that the service does not hold other components' state.
+
+    Attributes:
+        connected: Whether the stream to the peer with the given node id is up.
+        sessions: The number of connected clients.
+        lag: The lag of a follower with the given match index. Only used on the leader.
+        problems: Descriptions of the node's current problems.
+        connection_problems: Those of the problems that concern a peer.
+        is_out_of_space: Whether this node, as the leader, rejects writes for lack of disk space.
+        transfer: The received and total bytes of an incoming snapshot.
+        disk: The free disk space and the disk reserve, in bytes.
+        activity: The node's recent activity.
+        services: The storage service of each open database, by its number.
+        memory: The memory used by the process, in bytes.
+        starts: The record of the node's latest starts.
+        certificate: The validity of the first to expire of the certificates that the node needs.
+        clock: How the node's clock compares with those of the other voters.
+        upkeep: The settings and the state of the upkeep jobs.
+    """
+
+    connected: Callable[[int], bool] = lambda node: False
+    sessions: Callable[[], int] = lambda: 0
+    clock: Callable[[], ClockReport] = ClockReport
+    lag: Callable[[int], Lag] = lambda match: Lag(0, 0, 0, 0.0)
+    problems: Callable[[], Sequence[str]] = lambda: ()
+    connection_problems: Callable[[], Sequence[pb.ConnectionProblem]] = lambda: ()
+    is_out_of_space: Callable[[], bool] = lambda: False
+    transfer: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    disk: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    activity: Callable[[], pb.Activity] = pb.Activity
+    services: Mapping[int, StorageService] = field(default_factory=dict)
+    memory: Callable[[], int] = lambda: 0
+    starts: Callable[[], Starts] = Starts
+    certificate: Callable[[], pb.Validity | None] = lambda: None
+    upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
+
+
+class AdminService(admin_pb2_grpc.AdminServicer):
+    """The complete Admin service, as offered by a node that is a member of a cluster."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        identity: NodeIdentity,
+        members: MembershipManager,
+        versions: Versions,
+        sources: StatusSources,
+    ) -> None:
+        self._driver = driver
+        self._identity = identity
+        self._members = members
+        self._versions = versions
+        self._sources = sources
+        self._verifier = Verifier()
+        self._catalog = CatalogAdmin(driver, identity.cluster_id, sources.services)
+        self._started = time.monotonic()
+        self._software = SOFTWARE_VERSION
+
+    async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusReply:  # noqa: N802 - generated name
+        driver, caller = self._driver, CALLER.get()
+        row = await self._select(request.database, context)
+        engine, service = driver.databases.engines[row.number], self._sources.services.get(row.number)
+        membership = driver.membership
+        size, objects = engine.approximate_size()
+        if not (request.database or caller.is_scoped):
+            size, objects = driver.databases.approximate_size()
+        received, total = self._sources.transfer()
+        free, reserve = self._sources.disk()
+        clock = self._sources.clock()
+        packing = self._catalog.pack_state(row)
+        reply = pb.StatusReply(
+            version=self._software,
+            protocol_version=self._versions.protocol[1],
+            cluster_id=self._identity.cluster_id,
+            node_id=driver.node_id,
+            role=driver.role.value,
+            term=driver.term,
+            leader_id=driver.leader,
+            first_index=driver.first_index,
+            last_index=driver.last_index,
+            commit_index=driver.commit_index,
+            applied_index=driver.applied_index,
+            last_tid=engine.last_tid,
+            log_bytes=driver.log_bytes,
+            database_bytes=size,
+            objects=objects,
+            uptime_seconds=time.monotonic() - self._started,
+            clock=time.time(),
+            clock_correction=clock.correction,
+            is_clock_disputed=clock.is_disputed,
+            sessions=self._count_sessions(caller),
+            level=membership.level,
+            joint=membership.is_joint,
+            problems=self._problems(caller),
+            connection_problems=() if caller.is_scoped else self._sources.connection_problems(),
+            disk_stall_seconds=driver.stall_seconds(driver.node_id),
+            uncommitted_seconds=driver.uncommitted_seconds,
+            is_out_of_space=driver.role is Role.LEADER and self._sources.is_out_of_space(),
+            disk_free_bytes=free,
+            disk_reserve_bytes=reserve,
+            snapshot=pb.Transfer(bytes=received, total_bytes=total),
+            packed=packing.tid,
+            pack_phase=packing.phase,
+            history=membership.history,
+            past=membership.past,
+            given_up=membership.given_up,
+            highest_id=membership.highest_id,
+            activity=self._sources.activity() if request.activity and not caller.is_scoped else None,
+            memory_bytes=self._sources.memory(),
+            starts=self._sources.starts().times,
+            planned_starts=self._sources.starts().planned,
+            certificate=self._sources.certificate(),
+            copies=subscriber_statuses(engine, packing, caller),
+            followed=site_status(engine),
+            filled_to=engine.filled_tid,
+            pack_wanted=packing.wanted,
+            upkeep=None if caller.is_scoped else self._sources.upkeep(),
+            database=row.name,
+            databases=self._catalog.describe_all(caller) if request.databases else (),
+        )
+        if service is not None and not caller.is_scoped:
+            tier = tier_status(driver.databases, service.shared.tier_reader)
+            if tier is not None:
+                reply.tier.CopyFrom(tier)
+        if service is not None:
+            reply.holds.extend(service.clients.holds())
+            reply.contended.extend(service.clients.contended())
+            reply.fallback_names.extend(sanitize_text(name) for name in service.fallback_names())
+            reply.unnamed_clients = service.count_unnamed_clients()
+        for database in reply.databases:
+            if (serving := self._sources.services.get(database.number)) is not None:
+                database.contended.extend(serving.clients.contended())
+        for peer in driver.peers():
+            member = membership.member(peer.node_id)
+            status = reply.peers.add(
+                node_id=peer.node_id,
+                address=member.address if member is not None else "",
+                connected=self._sources.connected(peer.node_id),
+                match_index=peer.match_index,
+                state=peer.state,
+                stall_seconds=driver.stall_seconds(peer.node_id),
+                instance=(member and member.instance) or self._members.seen_instance(peer.node_id),
+                member_role=member.role.value if member is not None else "",
+            )
+            if driver.role is Role.LEADER and peer.is_known:
+                lag = self._sources.lag(peer.match_index)
+                status.lag_entries, status.lag_transactions, status.lag_bytes, status.lag_seconds = lag
+        return reply
+
+    async def TransferLeader(  # noqa: N802 - generated name
+        self, request: pb.TransferLeaderRequest, context: Any
+    ) -> pb.TransferLeaderReply:
+        log.info("leadership transfer requested", extra={"to_node": request.to_node, **CALLER.get().log_fields})
+        return await _await_or_abort(self._transfer(request.to_node), context)
+
+    async def Members(self, request: pb.MembersRequest, context: Any) -> pb.MembersReply:  # noqa: N802
+        return self._members_reply()
+
+    async def ChangeMembers(  # noqa: N802 - generated name
+        self, request: pb.ChangeMembersRequest, context: Any
+    ) -> pb.MembersReply:
+        wanted = " ".join(str(request).split())[:MAX_SHOWN_LENGTH]
+        log.info("membership change requested", extra={"change": wanted, **CALLER.get().log_fields})
+        await _await_or_abort(self._change(request), context)
+        return self._members_reply()
+
+    async def Join(self, request: pb.JoinRequest, context: Any) -> pb.JoinReply:  # noqa: N802 - generated name
+        return await _await_or_abort(self._join(request), context)
+
+    async def Invite(self, request: pb.InviteRequest, context: Any) -> pb.InviteReply:  # noqa: N802
+        me = self._identity
+        reason = f"this is node {me.node_id} of cluster {me.cluster_id} already"
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        raise AssertionError("abort returned")
+
+    async def Identify(self, request: pb.IdentifyRequest, context: Any) -> pb.IdentifyReply:  # noqa: N802
+        me = self._identity
+        # Only a node configured with the initial member list may report itself as empty. A node that joined later
+        # knows that the cluster already exists.
+        empty = bool(me.members) and self._driver.is_pristine
+        return pb.IdentifyReply(cluster_id=me.cluster_id, node_id=me.node_id, instance=me.instance, empty=empty)
+
+    async def Verify(  # noqa: N802 - generated name
+        self, request: pb.VerifyRequest, context: Any
+    ) -> AsyncGenerator[pb.VerifyReport, None]:
+        row = await self._select(request.database, context)
+        try:
+            async for report in self._verifier.reports(self._driver.databases.engines[row.number], request):
+                report.database = row.name
+                yield report
+        except VerifyError as error:
+            await context.abort(error.code, str(error))
+
+    async def Clients(self, request: pb.ClientsRequest, context: Any) -> pb.ClientsReply:  # noqa: N802
+        caller = CALLER.get()
+        only = await self._select(request.database, context) if request.database else None
+        reply = pb.ClientsReply(node_id=self._driver.node_id)
+        services = [each for each in self._catalog.services_of(caller) if only in (None, each.row)]
+        found = [client for service in services for client in service.clients.connected(caller)]
+        reply.clients.extend(sorted(found, key=lambda client: -client.seconds))
+        return reply
+
+    async def EndClient(self, request: pb.EndClientRequest, context: Any) -> pb.EndClientReply:  # noqa: N802
+        results = [service.clients.disconnect(request.id) for service in self._sources.services.values()]
+        aborted = [count for count in results if count is not None]
+        if not aborted:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "no such client is connected to this node")
+        return pb.EndClientReply(aborted=sum(aborted))
+
+    async def Databases(self, request: pb.DatabasesRequest, context: Any) -> pb.DatabasesReply:  # noqa: N802
+        if request.read_barrier:
+            try:
+                await self._driver.read_barrier(BARRIER_TIMEOUT_SECONDS)
+            except (LeadershipLost, TimeoutError):
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "this node cannot reach a leader")
+        return self._catalog.list_databases(CALLER.get())
+
+    async def ChangeDatabases(  # noqa: N802 - generated name
+        self, request: pb.ChangeDatabasesRequest, context: Any
+    ) -> pb.DatabasesReply:
+        return await _await_or_abort(self._change_databases(request), context)
+
+    # ---- implementation ------------------------------------------------------------------------------
+
+    async def _select(self, name: str, context: Any) -> DatabaseRow:
+        """Return the database that a request names, or abort the call."""
+        try:
+            return self._catalog.select(name, CALLER.get())
+        except AdminError as error:
+            await context.abort(error.code, str(error))
+            raise
+
+    def _count_sessions(self, caller: Caller) -> int:
+        if not caller.is_scoped:
+            return self._sources.sessions()
+        return sum(len(service.greeted_sessions()) for service in self._catalog.services_of(caller))
+
+    def _problems(self, caller: Caller) -> list[str]:
+        """Return the problems of the caller's databases, and those of the node unless the caller is scoped."""
+        problems = [] if caller.is_scoped else list(self._sources.problems())
+        for service in self._catalog.services_of(caller):
+            if problem := service.pack_state().problem:
+                problems.append(f"in the database {service.row.name}, {problem}" if service.number else problem)
+        return problems
+
+    async def _change_databases(self, request: pb.ChangeDatabasesRequest) -> pb.DatabasesReply:
+        self._require_leader()
+        return await self._catalog.change(request, CALLER.get())
+
+    def _members_reply(self) -> pb.MembersReply:
+        membership = self._driver.membership
+        return pb.MembersReply(
+            members=[
+                pb.MemberStatus(
+                    node_id=member.node_id,
+                    address=member.address,
+                    role=member.role.value,
+                    instance=member.instance or self._members.seen_instance(member.node_id),
+                    version=member.version,
+                )
+                for member in membership.members
+            ],
+            joint=membership.is_joint,
+            index=self._driver.membership_index,
+            leader_id=self._leader(),
+            level=membership.level,
+        )
+
+    def _leader(self) -> int:
+        """Return the known leader's id.
+
+        Returns 0 while this node is the leader but has not committed anything, because it cannot yet know which
+        member slots are free.
+        """
+        driver = self._driver
+        return driver.leader if driver.role is not Role.LEADER or driver.is_ready_leader else 0
+
+    async def _transfer(self, to_node: int) -> pb.TransferLeaderReply:
+        leader = await self._driver.transfer_leader(to_node)
+        if not leader:
+            raise LeadershipLost(
+                "this node was removed from the cluster, so it cannot learn which node is the new leader"
+            )
+        return pb.TransferLeaderReply(leader_id=leader)
+
+    async def _change(self, request: pb.ChangeMembersRequest) -> None:
+        self._require_leader()  # only the leader is sure to know the latest membership
+        members = self._members
+        match request.WhichOneof("change"):
+            case "add":
+                await self._invite(request.add, learner=False)
+            case "add_learner":
+                await self._invite(request.add_learner, learner=True)
+            case "promote":
+                await members.promote(request.promote)
+            case "demote":
+                self._check_may_be_demoted(request.demote)
+                await members.demote(request.demote)
+            case "remove":
+                await members.remove(request.remove)
+            case "replace":
+                if request.replace.old == request.replace.by:
+                    raise MembershipError(f"cannot replace node {request.replace.old} with itself")
+                if not request.replace.old:  # `promote` would interpret 0 as "replace no node"
+                    raise NoSuchMember("node 0 is not a member of this cluster")
+                await members.promote(request.replace.by, request.replace.old)
+            case _:
+                raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "the request specifies no membership change")
+
+    def _check_may_be_demoted(self, node_id: int) -> None:
+        """Raise MembershipError if `node_id` is the leader, because leadership must be transferred first.
+
+        If the leader is the only voter, the check passes: the change itself then fails with a more useful message.
+        """
+        if node_id == self._driver.node_id and self._driver.membership.voters != {node_id}:
+            raise MembershipError(
+                f"cannot demote node {node_id}: it is the leader. Run `raftstorage transfer-leader` first"
+            )
+
+    async def _invite(self, address: str, *, learner: bool) -> None:
+        """Invite the standby node at `address`, which then sends its own Join request with its directory id.
+
+        The node responds once it has joined, possibly after an invitation from another leader. The invitation has
+        succeeded only if the node is then a member of this cluster.
+        """
+        _check_address(address)
+        members = [member.address for member in self._driver.membership.members if member.address]
+        try:
+            async with connect_admin(address) as admin:
+                found = await admin.Identify(pb.IdentifyRequest(), timeout=CALL_TIMEOUT_SECONDS)
+                invitation = pb.InviteRequest(addresses=members, learner=learner)
+                await admin.Invite(invitation, timeout=INVITE_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
+                raise MembershipError(f"{address} refused to join: {error.details()}") from error
+            raise AdminError(
+                grpc.StatusCode.UNAVAILABLE, f"{address} does not respond, so it was not added: {error.details()}"
+            ) from error
+        await self._driver.read_barrier()  # another leader of this cluster may have admitted the node
+        if self._members.find_by_instance(found.instance) is None:
+            raise MembershipError(f"{address} has joined another cluster meanwhile")
+
+    async def _join(self, request: pb.JoinRequest) -> pb.JoinReply:
+        self._require_leader()
+        _check_address(request.address)
+        if not is_instance(request.instance):
+            reason = "the directory id (`instance`) must be 32 lower-case hexadecimal digits"
+            raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, reason)
+        oldest, newest = request.min_protocol_version or request.protocol_version, request.protocol_version
+        theirs = Versions((oldest, newest), request.version, request.oldest_version, request.software[:64])
+        reason = check_join_compatibility(self._driver.membership.level, theirs, self._versions)
+        if reason:
+            raise AdminError(grpc.StatusCode.UNIMPLEMENTED, reason)
+        known = self._members.find_by_instance(request.instance)
+        if known is None:
+            await self._check_reachable(request)
+        member, replaces = await self._members.admit(request.address, request.instance, request.version)
+        return pb.JoinReply(cluster_id=self._identity.cluster_id, node_id=member.node_id, replaces=replaces)
+
+    async def _check_reachable(self, request: pb.JoinRequest) -> None:
+        """Check that the joining node responds at its address.
+
+        An unreachable member would stay a learner forever.
+        """
+        try:
+            found = await identify(request.address)
+        except grpc.aio.AioRpcError as error:
+            reason = f"{request.address} does not respond, so no member could reach it: {error.details()}"
+            raise AdminError(grpc.StatusCode.UNAVAILABLE, reason) from error
+        if found.instance != request.instance:
+            other = (
+                f"node {found.node_id} of cluster {found.cluster_id}" if found.node_id else "another empty node"
+            )
+            raise AdminError(grpc.StatusCode.ALREADY_EXISTS, f"{request.address} is in use by {other}")
+
+    def _require_leader(self) -> None:
+        driver = self._driver
+        if driver.is_ready_leader:
+            return
+        if driver.role is Role.LEADER:
+            raise MembershipError("the leader is new and has not committed anything yet; try again")
+        raise NotLeader(f"node {driver.node_id} is not the leader; the leader is node {driver.leader or '?'}")
+
+
+def _check_address(address: str) -> None:
+    try:
+        port = split_address(address)[1]
+    except OptionError as error:
+        raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
+    if port == 0:
+        raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, f"{address}: cannot connect to port 0")
+    if not is_dialable(address):  # every peer would reject the node's handshake
+        raise AdminError(
+            grpc.StatusCode.INVALID_ARGUMENT, f"{address[:MAX_SHOWN_LENGTH]!r}... is not a valid host:port"
+        )
+
+
+async def _await_or_abort(work: Awaitable[T], context: Any) -> T:
+    """Await `work` and return its result. On an expected error, abort the call with a matching status."""
+    code = grpc.StatusCode
+    try:
+        return await work
+    except AdminError as error:
+        status, reason = error.code, str(error)
+    except NoSuchMember as error:
+        status, reason = code.NOT_FOUND, str(error)
+    except LookupError as error:
+        status, reason = code.NOT_FOUND, str(error.args[0])
+    except (NotLeader, MembershipError) as error:
+        status, reason = code.FAILED_PRECONDITION, str(error)
+    except LeadershipLost as error:
+        status, reason = code.UNAVAILABLE, str(error)
+    except TimeoutError:
+        status, reason = code.DEADLINE_EXCEEDED, "the operation timed out; it may still complete"
+    await context.abort(status, reason)
+    raise AssertionError("abort returned")

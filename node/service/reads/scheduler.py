@@ -1,0 +1,364 @@
+"""Scheduling of read requests and read barriers.
+
+A read is served immediately if this replica has applied the tid that the client requires. Otherwise it is parked
+until the replica catches up or the read times out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import logging
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.types import DatabaseDropped, EngineError
+from raftstorage.node.replica.admission import Amount
+from raftstorage.node.replica.budgets import Budget, Share
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.service.database_names import readable_rows
+from raftstorage.node.service.reads.handlers import Steps
+from raftstorage.node.service.responses import Handler, Responder
+from raftstorage.node.service.session import ClientSession, now
+from raftstorage.node.transactions.errors import failure_event
+from raftstorage.proto import storage_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+Reply = Callable[[pb.Event], None]
+
+#: Looks up what a request asks for. Returns the response, or a generator that produces it in several steps.
+Find = Callable[[Engine, Any], "pb.Event | Steps"]
+
+#: How long a read waits for this replica to catch up.
+CATCH_UP_TIMEOUT_SECONDS = 0.2
+#: Maximum number of parked reads, and the total size of their requests.
+MAX_PARKED = Amount(50_000, 32 << 20)
+#: Parked reads that have become ready are served for at most SLICE_SECONDS at a time. If all of them belong to
+#: sessions with a full send queue, they are retried after RETRY_SECONDS.
+SLICE_SECONDS, RETRY_SECONDS = 0.005, 0.005
+#: Maximum number of long reads that run concurrently for tenants in a database. Each holds a partial response.
+MAX_TENANT_LONG_READS = 4
+
+#: Maximum number of pending read barriers, in total and per session.
+MAX_BARRIERS = 10_000
+MAX_BARRIERS_PER_SESSION = 512
+#: Approximate memory used by one pending read barrier.
+BARRIER_BYTES = 4096
+
+
+def _reads_only_blobs(request: object) -> bool:
+    """Return whether a read needs no consistent state. A site must offload blobs even before it has one."""
+    return isinstance(request, pb.LoadBlob) or (
+        isinstance(request, pb.ReadTransactions) and request.only_local_blobs
+    )
+
+
+@dataclass(slots=True, eq=False)
+class _ParkedRead:
+    at_least: bytes
+    order: int
+    deadline: float
+    find: Find
+    request: Any  # None once the read has had its response
+    reply: Reply
+    can_respond: Callable[[], bool]
+    size: int
+    due: bool = False  # True once the replica has applied `at_least`
+
+    def __lt__(self, other: _ParkedRead) -> bool:
+        return (self.at_least, self.order) < (other.at_least, other.order)
+
+
+class ReadScheduler:
+    """Serves reads, and parks those that this replica is not ready for. Use it from the event loop.
+
+    Every read gets exactly one response. An unexpected exception is logged and reported as INTERNAL.
+
+    `read` and `on_applied` raise EngineError if the database is corrupt. An EngineError in a later callback is
+    passed to `fail`. `clock` returns seconds and is used to measure time slices. The schedulers of all
+    databases share MAX_PARKED through `budget`.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        fail: Callable[[BaseException], object],
+        clock: Callable[[], float] = time.thread_time,
+        budget: Budget | None = None,
+    ) -> None:
+        self._engine = engine
+        self._fail = fail
+        self._clock = clock
+        self._order = itertools.count()
+        #: Heap of the reads that require a tid that is not applied yet.
+        self.waiting: list[_ParkedRead] = []
+        self._by_deadline: deque[_ParkedRead] = deque()
+        self._parked = Share(budget)  # counts everything in `_by_deadline`, including completed reads
+        self._due: deque[_ParkedRead] = deque()
+        self._slice_scheduled = False
+        self._tenant_long_reads = 0
+
+    @property
+    def parked(self) -> Amount:
+        return self._parked.amount()
+
+    def handler(self, find: Find) -> Handler:
+        """Return a request handler that serves reads with `find`."""
+
+        def handle(request: Any, responder: Responder) -> asyncio.Future[None] | None:
+            session = responder.session
+            limited = partial(self._find_for_tenant, find, session) if session.is_tenant else find
+            return self.read(limited, request, responder, session.can_queue_responses)
+
+        return handle
+
+    def _find_for_tenant(
+        self, find: Find, session: ClientSession, engine: Engine, request: Any
+    ) -> pb.Event | Steps:
+        result = find(engine, request)
+        return result if isinstance(result, pb.Event) else self._run_in_turn(result, session)
+
+    def _run_in_turn(self, steps: Steps, session: ClientSession) -> Steps:
+        """Run a tenant's long read once fewer than MAX_TENANT_LONG_READS are running."""
+        while self._tenant_long_reads >= MAX_TENANT_LONG_READS:
+            yield
+            if session.closed:
+                return failure_event(pb.STOPPING, "the session has ended")
+        self._tenant_long_reads += 1
+        try:
+            return (yield from steps)
+        finally:
+            self._tenant_long_reads -= 1
+
+    def read(
+        self,
+        find: Find,
+        request: Any,
+        reply: Reply,
+        can_respond: Callable[[], bool] = lambda: True,
+    ) -> asyncio.Future[None] | None:
+        """Serve a read, or park it until this replica has caught up.
+
+        `can_respond()` returns whether a parked read may be served now; its client may have many unsent responses.
+
+        Returns a future if the read takes several loop iterations, otherwise None. The future resolves once the
+        response has been passed to `reply`.
+        """
+        at_least = getattr(request, "at_least", b"")
+        if at_least < self._engine.sites.readable_from and not _reads_only_blobs(request):
+            at_least = self._engine.sites.readable_from
+        if at_least <= self._engine.last_tid:
+            return self._serve(find, request, reply)
+        if self._parked.reaches(MAX_PARKED):
+            reply(failure_event(pb.BUSY, "too many reads are waiting for this replica to catch up"))
+        else:
+            parked = _ParkedRead(
+                at_least,
+                next(self._order),
+                now() + CATCH_UP_TIMEOUT_SECONDS,
+                find,
+                request,
+                reply,
+                can_respond,
+                request.ByteSize(),
+            )
+            heapq.heappush(self.waiting, parked)
+            self._by_deadline.append(parked)
+            self._parked.add(parked.size)
+        return None
+
+    def on_applied(self) -> None:
+        """Serve the parked reads whose tid is now applied.
+
+        Reads that do not fit into one time slice are served later.
+        """
+        last = self._engine.last_tid
+        while self.waiting and self.waiting[0].at_least <= last:
+            parked = heapq.heappop(self.waiting)
+            if parked.request is not None:
+                parked.due = True
+                self._due.append(parked)
+        if not self._slice_scheduled:
+            self._serve_due()
+
+    def _serve_due(self) -> None:
+        begin, skipped, served = self._clock(), 0, False
+        while skipped < len(self._due):
+            parked = self._due.popleft()
+            if not parked.can_respond():
+                self._due.append(parked)
+                skipped += 1
+                continue
+            request, parked.request = parked.request, None
+            finished = self._serve(parked.find, request, parked.reply) if request is not None else None
+            if finished is not None:  # run only one long read at a time
+                self._slice_scheduled = True
+                finished.add_done_callback(self._run_slice)
+                return
+            served = True
+            if self._clock() - begin > SLICE_SECONDS:
+                break
+        if self._due:
+            self._slice_scheduled = True
+            asyncio.get_running_loop().call_later(0.0 if served else RETRY_SECONDS, self._run_slice)
+
+    def _run_slice(self, _over: object = None) -> None:
+        self._slice_scheduled = False
+        try:
+            self._serve_due()
+        except EngineError as error:
+            self._fail(error)
+
+    def tick(self, now: float) -> None:
+        """Fail parked reads that have timed out."""
+        given_up = False
+        while self._by_deadline and (self._by_deadline[0].request is None or self._by_deadline[0].deadline <= now):
+            parked = self._by_deadline.popleft()
+            self._parked.remove(parked.size)
+            if parked.request is not None and not parked.due:
+                parked.request = None
+                given_up = True
+                parked.reply(self._lagging())
+        if given_up:
+            self.waiting = [parked for parked in self.waiting if parked.request is not None]
+            heapq.heapify(self.waiting)
+
+    def _lagging(self) -> pb.Event:
+        return failure_event(
+            pb.LAGGING,
+            f"this replica has not applied the requested tid yet; its last tid is {self._engine.last_tid.hex()}",
+        )
+
+    def _serve(self, find: Find, request: Any, reply: Reply) -> asyncio.Future[None] | None:
+        try:
+            result = find(self._engine, request)
+        except EngineError:
+            raise
+        except Exception:
+            result = _internal_error()
+        if isinstance(result, pb.Event):
+            reply(result)
+            return None
+        if self._run_step(result, reply):
+            return None
+        loop = asyncio.get_running_loop()
+        finished = loop.create_future()
+        loop.call_soon(self._continue_read, result, reply, finished)
+        return finished
+
+    def _run_step(self, steps: Steps, reply: Reply) -> bool:
+        """Run the next step of a long read. Returns True if the read has finished and its response was sent."""
+        try:
+            next(steps)
+        except StopIteration as end:
+            reply(end.value)
+        except EngineError:
+            raise
+        except Exception:
+            reply(_internal_error())
+        else:
+            return False
+        return True
+
+    def _continue_read(self, steps: Steps, reply: Reply, finished: asyncio.Future[None]) -> None:
+        try:
+            if not self._run_step(steps, reply):
+                finished.get_loop().call_soon(self._continue_read, steps, reply, finished)
+            elif not finished.done():  # the waiting session may have closed and cancelled the future
+                finished.set_result(None)
+        except EngineError as error:
+            self._fail(error)
+
+
+def _internal_error() -> pb.Event:
+    """Log the exception that is being handled, and return an INTERNAL failure, unless the database was dropped."""
+    if isinstance(sys.exception(), DatabaseDropped):
+        return failure_event(pb.STOPPING, "the database was dropped")
+    log.exception("a read failed")
+    return failure_event(pb.INTERNAL, "internal error while reading; see the node's log")
+
+
+class ReadBarriers:
+    """Handles ReadBarrier requests. Use it from the event loop.
+
+    A request that needs ReadIndex runs in its own task, and the number of such requests is limited.
+    """
+
+    bound = Amount(MAX_BARRIERS, MAX_BARRIERS * BARRIER_BYTES)
+
+    def __init__(self, driver: DatabaseDriver, budget: Budget | None = None) -> None:
+        self._driver = driver
+        self._usage = Share(budget)
+
+    def handle(self, request: pb.ReadBarrier, responder: Responder) -> None:
+        session = responder.session
+        if request.term_only:  # the client stays idle here, because the leader sends its invalidations
+            responder(self._report_term())
+            return
+        if request.witnesses and self._driver.node.can_read_with_witnesses(request.witnesses):
+            self._respond(responder, self._report_term())
+            return
+        if request.local:
+            self._respond(responder)
+            return
+        if self._usage.charged.items >= MAX_BARRIERS or len(session.tasks) >= MAX_BARRIERS_PER_SESSION:
+            responder(
+                failure_event(
+                    pb.BUSY,
+                    f"too many read barriers are pending: {len(session.tasks)} in this session, "
+                    f"{self._usage.items} in total",
+                )
+            )
+            return
+        self._usage.add(BARRIER_BYTES)
+        task = asyncio.create_task(self._wait(responder))
+        session.tasks.add(task)
+        task.add_done_callback(session.tasks.discard)
+        task.add_done_callback(self._done)
+
+    def _done(self, task: asyncio.Task[None]) -> None:
+        self._usage.remove(BARRIER_BYTES)
+
+    async def _wait(self, responder: Responder) -> None:
+        try:
+            await self._driver.read_barrier()
+        except LeadershipLost as error:
+            responder(failure_event(pb.NOT_LEADER, str(error)))
+        except TimeoutError:
+            responder(failure_event(pb.BUSY, "timed out waiting for the leader to confirm the read; try again"))
+        except Exception:
+            log.exception("a read barrier failed")
+            responder(failure_event(pb.INTERNAL, "internal error while handling this request; see the node's log"))
+        else:
+            self._respond(responder)
+
+    def _report_term(self) -> pb.Event:
+        """Return a ReadPoint with this node's term and leader, and its timeline: terms repeat after a rollback."""
+        node, event = self._driver.node, pb.Event()
+        event.read_point.node_id, leader = node.node_id, event.read_point.leader
+        leader.term, leader.node_id, leader.history = node.term, node.leader, node.committed_membership.history
+        return event
+
+    def _respond(self, responder: Responder, event: pb.Event | None = None) -> None:
+        """Respond with this node's last tid. The client then expects its invalidations without delay."""
+        responder.session.idle_messages, responder.session.defers_invalidations = 0, False
+        event = event or pb.Event()
+        read_point = event.read_point
+        read_point.last_tid = self._driver.engine.last_tid
+        if responder.request.with_position:
+            read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
+            read_point.filled_to = self._driver.engine.filled_tid
+        if responder.request.all_databases:
+            databases = self._driver.databases
+            for row in readable_rows(databases.catalog, responder.session.caller):
+                read_point.databases[row.name] = databases.engines[row.number].last_tid
+        responder(event)

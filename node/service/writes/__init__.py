@@ -1,0 +1,1 @@
+"""The Storage service's write requests, which only the leader handles."""

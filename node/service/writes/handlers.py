@@ -1,0 +1,453 @@
+"""The leader's handlers for write requests: votes, commits, parts, blob chunks and oid allocation.
+
+`DeferredRequests` queues these requests on a new leader until it has applied all entries of earlier terms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from copy import copy
+from pathlib import Path
+
+from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.engine.validation import CommandRejected, check_oid_limit
+from raftstorage.node.raft.types import Entry, NotLeader, Role
+from raftstorage.node.replica.admission import Amount, WriteKind
+from raftstorage.node.replica.budgets import Budget, Budgets, Share
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.service.responses import Responder, read_only, restore_tid_of
+from raftstorage.node.service.session import ClientSession, now
+from raftstorage.node.service.validation import (
+    MAX_PENDING_BYTES,
+    SessionLimits,
+    check_level,
+    parse_part,
+    parse_transaction,
+    transaction_size_limit,
+    transaction_too_large,
+    unsupported,
+)
+from raftstorage.node.service.writes.admission import AdmissionControl
+from raftstorage.node.service.writes.quota import REFUSAL_DELAY_SECONDS, QuotaGuard
+from raftstorage.node.transactions import pending
+from raftstorage.node.transactions.coordinator import Coordinator
+from raftstorage.node.transactions.errors import failure, failure_event, not_leader
+from raftstorage.node.transactions.parts import ParseResult, PartAssembler, PartLimits, TransactionParts
+from raftstorage.node.transactions.uploads import UploadScheduler
+from raftstorage.proto import (
+    DISCARD_UPLOADS_LEVEL,
+    HISTORY_LEVEL,
+    IN_PLACE_LEVEL,
+    INTERLEAVED_LEVEL,
+    OID_SKIP_LEVEL,
+)
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.oids import RESERVED_RANGE_START
+from raftstorage.proto.util.files import Spool
+
+#: Number of empty entries that an idle leader proposes per tick to clean up orphaned fragments.
+CLEANUP_ENTRIES_PER_TICK = 8
+
+#: How long a request waits for a new leader to become ready.
+DEFER_TIMEOUT_SECONDS = 1.0
+#: Maximum total size of the deferred requests.
+MAX_DEFERRED_BYTES = 64 << 20
+#: Length of a time slice. A new leader that handled the whole queue without yielding would send no heartbeat for
+#: longer than an election timeout.
+SLICE_SECONDS = 0.005
+
+
+def coordinator_limits(limits: SessionLimits) -> pending.CoordinatorLimits:
+    return pending.CoordinatorLimits(
+        max_waiting=limits.waiting_votes,
+        max_pending_bytes=limits.held_bytes or min(4 * limits.max_transaction_bytes, MAX_PENDING_BYTES),
+        slice_objects=limits.slice_objects,
+    )
+
+
+RESTART_MESSAGE = (
+    "cannot commit: the database was restored in place, and a ZEO server or a client before 0.3.0 cannot show "
+    "that its transaction began later. Restart this application. With ZEO, stop its clients, and restart the "
+    "server"
+)
+
+
+class WriteHandlers:
+    """Validates write requests and passes them to the coordinator. Use it from the event loop.
+
+    It also runs the coordinator's deferred work on large transactions, in time slices between other callbacks.
+
+    `guard()` returns the context manager that must wrap engine access. `level()` returns the feature level.
+    `directory` is where large transactions are spooled; None means the system's temporary directory.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        limits: SessionLimits,
+        guard: Callable[[], AbstractContextManager[None]],
+        driver: DatabaseDriver,
+        admission: AdmissionControl,
+        clock: Callable[[], float],
+        level: Callable[[], int],
+        budgets: Budgets,
+        directory: Path | None = None,
+    ) -> None:
+        self._coordinator = coordinator
+        self._limits = limits
+        self._guard = guard
+        self._driver = driver
+        self._admission = admission
+        self._level = level
+        self.uploads = UploadScheduler(
+            driver.engine,
+            driver,
+            clock,
+            budgets=budgets,
+            other_commits=lambda: driver.node.transactions - driver.transactions,
+        )
+        self._catalog = driver.databases.catalog
+        self._quota = QuotaGuard(driver, coordinator, self.uploads)
+        limit = limits.max_transaction_bytes
+        self._assembler = PartAssembler(
+            PartLimits(
+                record_bytes=limits.max_record_bytes,
+                transaction_bytes=limit,
+                session_bytes=limits.session_part_bytes or 2 * limit,
+                total_bytes=limits.part_bytes or 4 * limit,
+                timeout_seconds=limits.lease_ms / 1000,
+            ),
+            lambda: Spool(directory),
+            budgets.parts,
+        )
+        self._slice_scheduled = False
+
+    def on_duplicate(self, responder: Responder) -> None:
+        """Update the session after its client has retried a transaction that is already proposed or committed."""
+        # The resent parts are not needed.
+        self._assembler.drop(responder.session, responder.request.transaction_id)
+        if tid := restore_tid_of(responder.request):
+            responder.session.is_restoring = True
+            responder.session.record_restore_accepted(tid)
+
+    def begin(self, request: pb.Vote | pb.Commit, responder: Responder) -> None:
+        session, transaction_id, body, begun = (
+            responder.session,
+            request.transaction_id,
+            request.transaction,
+            now(),
+        )
+        is_vote = isinstance(request, pb.Vote)
+        voted = not is_vote and transaction_id in self._coordinator.voted
+        if self._admission.reject_transaction(responder, WriteKind.VOTED if voted else WriteKind.NEW, begun):
+            return
+        parts = self._assembler.take(session, transaction_id, request.parts)
+        if isinstance(parts, pb.Failure):
+            responder.reject(parts)
+            return
+        parsed = self._check_supported(parse_transaction(body, self._limits, self._level()))
+        if parts is not None and isinstance(parsed, pb.Transaction):
+            parsed = self._complete_parts(parts, parsed, len(body)) or parsed
+        if isinstance(parsed, pb.Failure):
+            responder.reject(parsed)
+            return
+        if reason := self._driver.engine.sites.write_rejection(parsed):
+            responder.reject(failure(pb.READ_ONLY, reason))
+            return
+        if self._limits.follows and not self._driver.number and self._driver.engine.sites.is_unused:
+            reason = "this cluster was started with --follow and is read-only: write to the primary site"
+            responder.reject(failure(pb.READ_ONLY, reason))
+            return
+        if parsed.HasField("in_place"):
+            if (problem := self._check_in_place_restore(session, parsed, is_vote)) is not None:
+                responder.reject(problem)
+                return
+            self._coordinator.write_hold.renew(session, begun)
+        elif not parsed.tid and not session.knows_snapshot(parsed):
+            # The client does not know when its transaction began, so assume the start of the session.
+            parsed.snapshot = min(parsed.snapshot or session.first_tid, session.first_tid)
+            engine = self._driver.engine
+            if engine.commits.predates_restore(parsed) and engine.reader.transaction_tid(transaction_id) is None:
+                responder.reject(failure(pb.READ_ONLY, RESTART_MESSAGE))
+                return
+        if self._catalog.rows[self._driver.number].quota and (
+            problem := self._quota.admit(session.caller, transaction_id, parsed, parts, begun)
+        ):
+            asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, responder.reject, problem)
+            return
+        session.is_restoring = session.is_restoring or bool(parsed.tid)
+        body = parsed.SerializeToString()  # without unknown and repeated fields, which were not validated
+        txn = pending.PendingTransaction(session, transaction_id, parsed, body, responder, is_vote, parts)
+        if isinstance(request, pb.Commit) and request.HasField("joint"):
+            txn.joint = copy(request.joint)  # a reference would keep the whole request in memory
+        txn.ticket = request.ticket
+        self._coordinator.begin(txn, begun)
+        self.schedule_work()
+
+    def _check_in_place_restore(
+        self, session: ClientSession, transaction: pb.Transaction, is_vote: bool
+    ) -> pb.Failure | None:
+        if "hold_writers" not in session.allowed:
+            return failure(pb.READ_ONLY, "an in-place restore requires the role operator")
+        if is_vote or transaction.tid:
+            return failure(pb.INVALID, "an in-place restore must commit in one phase, and cannot set its own tid")
+        return unsupported("in-place restores") if self._level() < IN_PLACE_LEVEL else None
+
+    def hold_writers(self, request: pb.HoldWriters, responder: Responder) -> None:
+        if self._level() < IN_PLACE_LEVEL:
+            responder.reject(unsupported("in-place restores"))
+        elif request.release:
+            self._coordinator.write_hold.release(responder.session)
+            responder(pb.Event(writers_held=pb.WritersHeld()))
+        else:
+            responder(self._coordinator.hold_writers(responder.session, now()))
+            self.schedule_work()
+
+    def finish(self, request: pb.Finish, responder: Responder) -> None:
+        transaction_id = request.transaction_id
+        if transaction_id not in self._coordinator.voted or not self._admission.reject_write(
+            responder, WriteKind.VOTED
+        ):
+            joint = request.joint if request.HasField("joint") else None
+            self._coordinator.finish(transaction_id, now(), responder, joint)
+
+    def abort(self, request: pb.Abort, responder: Responder) -> None:
+        responder.session.record_abort(request.transaction_id)
+        self._assembler.drop(responder.session, request.transaction_id)
+        self._coordinator.abort(request.transaction_id, now())
+        responder(pb.Event(aborted=pb.Aborted()))
+
+    def allocate_oids(self, request: pb.AllocateOids, responder: Responder) -> None:
+        if reason := self._driver.engine.sites.write_rejection(pb.Transaction()):
+            responder.reject(failure(pb.READ_ONLY, reason))
+            return
+        if request.min_oid and self._level() < OID_SKIP_LEVEL:
+            responder.reject(unsupported("skipping oids"))
+            return
+        is_reserved = not request.min_oid and self._coordinator.oids.can_allocate(request.count)
+        if request.min_oid >= min(self._driver.engine.state.oid_limit, RESERVED_RANGE_START):
+            responder.reject(failure(pb.INVALID, f"oid {request.min_oid:#x} is beyond this database's limit"))
+        elif is_reserved or not self._admission.reject_write(responder):
+            self._coordinator.allocate_oids(request.count, responder, request.min_oid)
+
+    def blob_chunk(self, request: pb.BlobChunk, responder: Responder) -> None:
+        limit = self._limits.max_blob_bytes
+        self._coordinator.write_hold.renew(responder.session, now())
+        if self._admission.reject_chunk(responder, self.uploads):
+            return
+        if self._level() < HISTORY_LEVEL:
+            responder.reject(unsupported("blobs"))
+        elif limit and request.offset + len(request.data) > limit:
+            responder.reject(failure(pb.TOO_LARGE, f"the blob is larger than the limit of {limit} bytes"))
+        elif problem := self._quota.check_chunk(responder.session.caller, request):
+            responder.reject(problem)
+        else:
+            self.uploads.add_chunk(responder.session, request, responder)
+
+    def discard_uploads(self, request: pb.DiscardUploads, responder: Responder) -> None:
+        if self._level() >= DISCARD_UPLOADS_LEVEL:
+            self.uploads.discard(request.upload_ids)
+        responder(pb.Event(aborted=pb.Aborted()))
+
+    def part(self, request: pb.Part, responder: Responder) -> None:
+        """Store one part of a large transaction. The client gets a response only if the part is rejected.
+
+        A new leader accepts parts before it is ready, because the Vote or Commit that follows is deferred anyway.
+
+        The transaction may be a retry of a committed transaction, in which case its Vote or Commit succeeds
+        without the parts. A leader that is not ready cannot know that, so it reports a rejection only in response
+        to the Vote or Commit.
+        """
+        session, transaction_id, number = responder.session, request.transaction_id, request.number
+        ready = self._driver.is_ready_leader
+        if self._driver.role is not Role.LEADER:
+            self._assembler.reject(session, transaction_id, number, not_leader().failure, now())
+            responder(not_leader())
+            return
+        rejection = None
+        if not (ready and self._coordinator.is_in_log(transaction_id)):
+            if responder.call in session.allowed:
+                rejection = self._add_part(session, request, now())
+            else:
+                rejection = self._assembler.reject(
+                    session, transaction_id, number, read_only(responder.call), now()
+                )
+        responder(pb.Event(failure=rejection) if rejection is not None and ready else None)
+
+    def _add_part(self, session: ClientSession, part: pb.Part, now: float) -> pb.Failure | None:
+        """Pass a part to the assembler. Returns a failure if the part is rejected, otherwise None."""
+        transaction_id, number = part.transaction_id, part.number
+        self._coordinator.write_hold.renew(session, now)
+        received = len(part.transaction) + (self._assembler.size_of(session, transaction_id) if number else 0)
+        # A leader that is not ready does not know yet whether the transaction is committed.
+        if self._driver.is_ready_leader and (
+            problem := self._quota.check_parts(session.caller, transaction_id, received, now)
+        ):
+            return self._assembler.reject(session, transaction_id, number, problem, now)
+        self._driver.pending_io.bytes_written += len(part.transaction)  # the part may be spooled to disk
+        rejection = self._assembler.add(session, transaction_id, number, part.transaction, self._parse_part, now)
+        if rejection is None and self._assembler.size > (
+            limit := transaction_size_limit(self._limits, self._level())
+        ):
+            size = self._assembler.size_of(session, transaction_id)
+            if size > limit:
+                reason = transaction_too_large(f"{size} or more", limit, self._limits)
+                rejection = self._assembler.reject(session, transaction_id, number + 1, reason, now)
+        return rejection
+
+    def _parse_part(self, body: bytes) -> ParseResult:
+        return self._check_supported(parse_part(body, self._limits))
+
+    def _check_supported(self, parsed: ParseResult) -> ParseResult:
+        """Return `parsed`, or a failure if it uses a feature that not all members, or this database, support."""
+        if isinstance(parsed, pb.Failure):
+            return parsed
+        if self._driver.number:  # refuse at the vote what would otherwise fail only when the commit is applied
+            try:
+                check_oid_limit(parsed.records, self._driver.engine.state.oid_limit)
+            except CommandRejected as error:
+                return failure(pb.INVALID, str(error))
+        return check_level(parsed.records, self._level()) or parsed
+
+    def _complete_parts(self, parts: TransactionParts, rest: pb.Transaction, size: int) -> pb.Failure | None:
+        limit = transaction_size_limit(self._limits, self._level())
+        if parts.size + size > limit:
+            return transaction_too_large(str(parts.size + size), limit, self._limits)
+        return parts.complete(rest, size, self._level())
+
+    def on_session_closed(self, session: object) -> None:
+        self._assembler.on_session_closed(session)
+        self.uploads.on_session_closed(session)
+
+    @property
+    def needs_tick(self) -> bool:
+        """Whether parts can time out, or orphaned fragments have to be removed."""
+        driver = self._driver
+        return not self._assembler.is_idle or (driver.is_ready_leader and driver.engine.fragments.has_orphans)
+
+    def tick(self, now: float) -> None:
+        self._assembler.tick(now)
+        if self._driver.is_ready_leader:
+            with self._guard():
+                self.uploads.tick(now)
+                self._clean_orphaned_fragments()
+        self.schedule_work()
+
+    def _clean_orphaned_fragments(self) -> None:
+        """Propose empty entries to clean up the fragments of a large transaction whose leader failed.
+
+        Without later writes, the orphaned fragments would stay forever.
+        """
+        driver = self._driver
+        has_backlog = self._admission.database_backlog.items > 0
+        if driver.engine.fragments.has_orphans and not has_backlog and self._level() >= INTERLEAVED_LEVEL:
+            with suppress(NotLeader):
+                driver.propose_many([b""] * CLEANUP_ENTRIES_PER_TICK)
+
+    def on_applied(self, entries: Sequence[tuple[Entry, ApplyResult]]) -> None:
+        if self.uploads.proposed or self.uploads.expiry_index:
+            self.uploads.on_applied(entries)
+        self.schedule_work()
+
+    def on_leadership_lost(self) -> None:
+        self._assembler.reject_all(not_leader().failure)
+        self.uploads.on_leadership_lost()
+
+    def schedule_work(self) -> None:
+        """Schedule a time slice if large transactions have deferred work or memory to free."""
+        if not self._slice_scheduled and (
+            self._coordinator.has_deferred_work or self._assembler.free_queue.shards
+        ):
+            self._slice_scheduled = True
+            asyncio.get_running_loop().call_soon(self._run_slice)
+
+    def _run_slice(self) -> None:
+        self._slice_scheduled = False
+        self._assembler.free_queue.free_some()
+        with self._guard():
+            self._coordinator.advance(asyncio.get_running_loop().time())
+        self.schedule_work()
+
+
+class DeferredRequests:
+    """FIFO queue of requests that wait for a new leader to become ready. Use it from the event loop.
+
+    `handle` is called with each request that no longer has to wait. `clock` returns seconds and is used to measure
+    time slices. The queues of all databases share `bound` through `budget`.
+    """
+
+    def __init__(
+        self,
+        bound: Amount,
+        driver: DatabaseDriver,
+        handle: Callable[[Responder], object],
+        clock: Callable[[], float],
+        budget: Budget | None = None,
+    ) -> None:
+        self.bound = bound
+        self._driver = driver
+        self._handle = handle
+        self._clock = clock
+        #: The waiting requests, each with its deadline.
+        self.queue: deque[tuple[float, Responder]] = deque()
+        self._usage = Share(budget)
+        self._slice_scheduled = False
+
+    def add(self, responder: Responder) -> None:
+        if self._usage.reaches(self.bound):
+            responder(failure_event(pb.BUSY, "too many requests are waiting for the new leader to become ready"))
+        else:
+            self.queue.append((now() + DEFER_TIMEOUT_SECONDS, responder))
+            self._usage.add(responder.size)
+
+    def tick(self, now: float) -> None:
+        """Fail the deferred requests that have timed out.
+
+        If the leader is already ready, a timeout means that the leader is overloaded.
+        """
+        while self.queue and self.queue[0][0] <= now:
+            late = self._take()
+            if self._driver.is_ready_leader and late.kind.writes:
+                late(failure_event(pb.BUSY, "the new leader is overloaded; try again"))
+            elif self._driver.is_ready_leader:
+                self._handle(late)
+            else:
+                late.respond_not_leader()
+
+    def serve(self) -> None:
+        """Handle the queued requests, once the leader is ready or has stepped down.
+
+        Requests that do not fit into one time slice are handled later. New requests queue behind them until then.
+        """
+        driver, begin = self._driver, self._clock()
+        while self.queue and (driver.is_ready_leader or driver.role is not Role.LEADER):
+            self._handle(self._take())
+            if self._clock() - begin > SLICE_SECONDS:
+                self._schedule_slice()
+                return
+
+    def on_session_closed(self, session: ClientSession) -> None:
+        """Drop the queued requests of a closed session."""
+        queue, self.queue = self.queue, deque()
+        self._usage.clear()
+        for deadline, responder in queue:
+            if responder.session is not session:
+                self.queue.append((deadline, responder))
+                self._usage.add(responder.size)
+
+    def _take(self) -> Responder:
+        responder = self.queue.popleft()[1]
+        self._usage.remove(responder.size)
+        return responder
+
+    def _schedule_slice(self) -> None:
+        if self.queue and not self._slice_scheduled:
+            self._slice_scheduled = True
+            asyncio.get_running_loop().call_soon(self._run_slice)
+
+    def _run_slice(self) -> None:
+        self._slice_scheduled = False
+        self.serve()

@@ -1,0 +1,183 @@
+"""The leader's check of a database's quota.
+
+The check comes before an entry is proposed. It cannot be repeated when the entry is applied, because nodes free
+packed data at their own pace, and so disagree about a database's size.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftstorage.node.diagnostics.overview import format_size
+from raftstorage.node.engine.schema import metadata_bytes
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.writes.subscriber_names import redact
+from raftstorage.node.transactions.coordinator import Coordinator
+from raftstorage.node.transactions.errors import failure
+from raftstorage.node.transactions.parts import TransactionParts
+from raftstorage.node.transactions.uploads import UploadScheduler
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.auth import has_role
+
+#: A commit without new blobs may exceed the quota by this percentage, or by MIN_MARGIN_BYTES if that is more.
+#: Deleting content takes a commit, and frees space only with the next pack. Other commits can use up the margin,
+#: so a commit that makes its objects smaller gets a second margin.
+MARGIN_PERCENT, MIN_MARGIN_BYTES = 10, 1 << 20
+#: A refused transaction stays refused for this long, even if space becomes free. Otherwise a delayed copy of its
+#: request could commit after the client has reported the failure.
+REFUSAL_SECONDS = 60.0
+MAX_REMEMBERED_REFUSALS = 10_000
+#: A transaction's refusal is sent after this delay, so that a retry loop costs the leader little.
+REFUSAL_DELAY_SECONDS = 0.1
+#: Completed transactions are removed from the admitted transactions in groups of at least this size.
+_MIN_PRUNED_TRANSACTIONS = 64
+_MAX_NAMED_SUBSCRIBERS = 5
+
+
+def is_exempt(caller: Caller, *, restores: bool) -> bool:
+    """Return whether a write may exceed the quota. A tenant is never exempt, even if it `restores`."""
+    return (restores and not caller.is_scoped) or bool(caller.name and has_role(caller.roles, "operator"))
+
+
+class QuotaGuard:
+    """Refuses the writes that would take one database past its quota. Use it from the event loop."""
+
+    def __init__(self, driver: DatabaseDriver, coordinator: Coordinator, uploads: UploadScheduler) -> None:
+        self._engine = driver.engine
+        self._catalog = driver.databases.catalog
+        self._coordinator = coordinator
+        self._uploads = uploads
+        # The size of each admitted transaction that may not be applied yet, by its id, and their total.
+        self._admitted: dict[bytes, int] = {}
+        self._admitted_bytes = 0
+        self._prune_at = _MIN_PRUNED_TRANSACTIONS
+        self._refused_until: dict[bytes, float] = {}
+        # The tid of a refused restore, and until when later tids are refused too. An import sends transactions
+        # ahead, and a later transaction that fits would leave a gap that can never be filled.
+        self._refused_restore = (b"", 0.0)
+
+    def check_chunk(self, caller: Caller, chunk: pb.BlobChunk) -> pb.Failure | None:
+        """Return a failure if a chunk does not fit, or if it starts a blob that does not fit."""
+        if not self._catalog.rows[self._engine.number].quota:
+            return None
+        size = len(chunk.data)  # every access to the field copies the bytes
+        if not size or is_exempt(caller, restores=chunk.restored):
+            return None
+        if not chunk.offset:  # the start of a refused blob would occupy the free space until the upload expires
+            size = max(size, chunk.blob_size)
+        return None if self._fits(size, margins=0) else self._build_failure(caller)
+
+    def check_parts(self, caller: Caller, transaction_id: bytes, size: int, now: float) -> pb.Failure | None:
+        """Return a failure if the first `size` bytes of a tenant's large transaction do not fit.
+
+        This limits what the leader spools. Other callers may be restoring, which only their last request shows.
+        """
+        if not caller.is_scoped or self._coordinator.is_in_progress(transaction_id):
+            return None
+        return self._check(caller, transaction_id, size, now, margins=1)
+
+    def admit(
+        self,
+        caller: Caller,
+        transaction_id: bytes,
+        rest: pb.Transaction,
+        parts: TransactionParts | None,
+        now: float,
+    ) -> pb.Failure | None:
+        """Reserve space for a transaction that consists of `parts` and `rest`, or return a failure."""
+        if is_exempt(caller, restores=bool(rest.tid) or rest.HasField("in_place")):
+            return None
+        if parts is None:
+            size, records = rest.ByteSize() + metadata_bytes(0, len(rest.records)), list(rest.records)
+        else:
+            size, records = parts.size + metadata_bytes(0, len(parts.written)), parts.blobs
+        # An earlier attempt that is still in progress may commit, so its retry must not be refused.
+        is_retry = self._coordinator.is_in_progress(transaction_id) and size <= self._admitted.get(
+            transaction_id, size
+        )
+        if not is_retry:
+            refused_tid, until = self._refused_restore
+            if rest.tid > refused_tid and now < until:
+                return self._build_failure(caller)
+            margins = 0 if any(record.blob.upload_id and record.blob.size for record in records) else 1
+            if margins and parts is None and not self._fits(size, margins=1) and self._is_shrinking(records):
+                margins = 2
+            problem = self._check(caller, transaction_id, size, now, margins=margins)
+            if rest.tid:
+                self._refused_restore = rest.tid, now + REFUSAL_SECONDS if problem else 0.0
+            if problem:
+                return problem
+        if len(self._admitted) >= self._prune_at:
+            self._prune_admitted()
+        self._admitted_bytes += size - self._admitted.get(transaction_id, 0)
+        self._admitted[transaction_id] = size
+        return None
+
+    def _is_shrinking(self, records: list[pb.NewRecord]) -> bool:
+        """Return whether the records are smaller in total than the revisions that they replace."""
+        growth = 0
+        for record in records:
+            growth += len(record.data)
+            if any(record.base_serial):
+                with suppress(KeyError):
+                    growth -= self._engine.reader.data_size(record.oid, record.base_serial)
+        return growth < 0
+
+    def _check(
+        self, caller: Caller, transaction_id: bytes, size: int, now: float, *, margins: int
+    ) -> pb.Failure | None:
+        if self._refused_until.get(transaction_id, now) <= now:
+            if self._fits(size, margins=margins):
+                return None
+            self._refused_until[transaction_id] = now + REFUSAL_SECONDS
+            if len(self._refused_until) > MAX_REMEMBERED_REFUSALS:
+                del self._refused_until[next(iter(self._refused_until))]
+        return self._build_failure(caller)
+
+    def _fits(self, size: int, *, margins: int) -> bool:
+        quota = self._catalog.rows[self._engine.number].quota
+        if not quota:
+            return True
+        limit = quota + margins * _margin(quota)
+        room = limit - self._used_bytes() - self._uploads.unapplied_bytes + self._uploads.discarded_bytes - size
+        if self._admitted_bytes > room:
+            self._prune_admitted()
+        return self._admitted_bytes <= room
+
+    def _used_bytes(self) -> int:
+        return self._engine.approximate_size()[0] + self._engine.tier.total_bytes
+
+    def _prune_admitted(self) -> None:
+        is_in_progress = self._coordinator.is_in_progress
+        self._admitted = {each: size for each, size in self._admitted.items() if is_in_progress(each)}
+        self._admitted_bytes = sum(self._admitted.values())
+        self._prune_at = 2 * len(self._admitted) + _MIN_PRUNED_TRANSACTIONS
+
+    def _build_failure(self, caller: Caller) -> pb.Failure:
+        engine, row = self._engine, self._catalog.rows[self._engine.number]
+        sentences = [
+            f"cannot write to the database {row.name!r}: it would exceed its quota of {format_size(row.quota)}",
+            f"It uses {format_size(self._used_bytes())}, and commits without new blobs may use up to "
+            f"{format_size(row.quota + _margin(row.quota))}",
+            "Delete content and pack the database, or ask the operator for a larger quota",
+        ]
+        if behind := [
+            repr(redact(each, caller).name)
+            for each in engine.subscriptions.by_name.values()
+            if each.tid < engine.last_tid
+        ]:
+            more = " and others" if len(behind) > _MAX_NAMED_SUBSCRIBERS else ""
+            names = ", ".join(behind[:_MAX_NAMED_SUBSCRIBERS])
+            sentences.append(f"A pack keeps what these subscribers have not read: {names}{more}")
+        if engine.packs.keeps_garbage:
+            sentences.append("The database has the keep-garbage mark, so a pack keeps unreachable objects")
+        if uploaded := engine.blobs.upload_bytes:
+            sentences.append(f"Uncommitted uploads use {format_size(uploaded)}, and expire after an hour")
+        problem = failure(pb.TOO_LARGE, ". ".join(sentences))
+        problem.over_quota = True
+        return problem
+
+
+def _margin(quota: int) -> int:
+    return max(quota * MARGIN_PERCENT // 100, MIN_MARGIN_BYTES)

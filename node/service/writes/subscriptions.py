@@ -1,0 +1,258 @@
+"""Handlers for subscription, site role and keep-garbage requests, which change replicated state through the log.
+
+A subscriber is a backup or a secondary site that reports how far it has read this cluster's transactions. The site
+role says whether this cluster is itself a primary or a secondary site.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from raftstorage.node.diagnostics.backups import find_deadline
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.sites import MAX_SITE_ADDRESS_LENGTH
+from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
+from raftstorage.node.replica.admission import WriteKind
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.responses import Responder
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupported
+from raftstorage.node.service.writes.admission import AdmissionControl
+from raftstorage.node.service.writes.subscriber_names import is_hidden, redact
+from raftstorage.node.transactions.errors import leadership_lost
+from raftstorage.proto import (
+    BACKUP_STATUS_LEVEL,
+    FILLING_LEVEL,
+    KEEP_GARBAGE_LEVEL,
+    MAX_SITE_ERROR_CHARS,
+    PERIODS_LEVEL,
+    SITE_TENANT_LEVEL,
+    SITES_LEVEL,
+    SUBSCRIPTION_OWNERS_LEVEL,
+    SUBSCRIPTIONS_LEVEL,
+)
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.admin_pb2 import Copy, Followed
+from raftstorage.proto.auth import has_role
+from raftstorage.proto.periods import decode_periods, merge_periods
+from raftstorage.proto.tids import MAX_CLIENT_TID, tid_to_seconds
+from raftstorage.proto.util.text import sanitize_text
+
+
+def subscriber_statuses(engine: Engine, packing: pb.PackState, caller: Caller) -> list[Copy]:
+    """Return the state of every subscriber, for a status response."""
+    awaited = {each.name: each.until / 1000 for each in packing.awaited}
+    return [
+        Copy(
+            name=redact(each, caller).name,
+            tid=each.tid,
+            complete=each.complete / 1000,
+            tried=each.tried / 1000,
+            seconds=each.trial.seconds if 0 <= each.trial.seconds <= MAX_TIME_MS / 1000 else 0.0,
+            problem=sanitize_text(redact(each, caller).trial.problem),
+            awaited=awaited.get(each.name, 0.0),
+            incomplete=each.missed != b"",
+            missing=each.missing,
+            deadline=find_deadline(each),
+        )
+        for each in engine.subscriptions.by_name.values()
+    ]
+
+
+def site_status(engine: Engine) -> Followed | None:
+    """Return this site's replication state for a status response, or None if there is no other site to report."""
+    site_role = engine.site_role
+    if not site_role.site:
+        return None
+    return Followed(
+        stopped=site_role.stopped,
+        common=_reportable_tid(site_role.common),
+        untold=not (site_role.stopped or site_role.following),
+        site=sanitize_text(site_role.site, MAX_SITE_ADDRESS_LENGTH),
+        complete=last_caught_up_at(engine),
+        behind=site_role.behind,
+        trouble=sanitize_text(site_role.trouble, MAX_SITE_ERROR_CHARS),
+        whole_from=b"" if engine.sites.is_readable else _reportable_tid(site_role.whole_from),
+    )
+
+
+def _reportable_tid(tid: bytes) -> bytes:
+    """Return a tid that can be shown as a date. A client chose it, and earlier releases stored it unchecked."""
+    return min(tid, MAX_CLIENT_TID) if len(tid) == 8 else b""
+
+
+def last_caught_up_at(engine: Engine) -> float:
+    """Return when this secondary site was last fully caught up, in seconds since the epoch.
+
+    Returns 0.0 if the site has never been caught up.
+    """
+    reported, last = min(engine.site_role.complete, MAX_TIME_MS) / 1000, engine.last_tid
+    return max(reported, tid_to_seconds(last)) if reported else 0.0
+
+
+def _may_change(session: ClientSession, subscription: pb.Subscription, *, removes: bool) -> bool:
+    """Return whether the session's caller may report on, or remove, an existing subscription.
+
+    A tenant cannot touch a subscription of the cluster's operators. A reader cannot remove another's subscription,
+    but may report on it, because a backup job may have been given new credentials.
+    """
+    caller, owner = session.caller, subscription.owner
+    if is_hidden(subscription, caller):
+        return False
+    if not removes or has_role(session.roles, "writer"):
+        return True
+    return owner.name == caller.name if owner.name else not caller.is_scoped
+
+
+class SubscriptionHandlers:
+    """Handles Subscribe, ListSubscriptions, Stand, KeepGarbage, SetFilling and WrongPeriods, on the event loop.
+
+    `clock` returns seconds since the epoch.
+    """
+
+    def __init__(
+        self,
+        driver: DatabaseDriver,
+        admission: AdmissionControl,
+        level: Callable[[], int],
+        clock: Callable[[], float],
+    ) -> None:
+        self._driver = driver
+        self._admission = admission
+        self._level = level
+        self._clock = clock
+        # By log index: the proposal's term, its responder, and a function that builds the response once it is
+        # applied.
+        self._proposals: dict[int, tuple[int, Responder, Callable[[], pb.Event]]] = {}
+        driver.on_others_applied.append(self._on_applied)
+        driver.on_role.append(self._on_role_change)
+
+    def subscribe(self, request: pb.Subscribe, responder: Responder) -> None:
+        """Create, update or remove a subscription. Call this only on a ready leader."""
+        if self._level() < (BACKUP_STATUS_LEVEL if request.HasField("missing") else SUBSCRIPTIONS_LEVEL):
+            responder.reject(unsupported("subscriptions"))
+            return
+        caller, existing = responder.session.caller, self._driver.engine.subscriptions.by_name.get(request.name)
+        if existing is not None and not _may_change(responder.session, existing, removes=request.HasField("ends")):
+            responder.reject(
+                invalid(
+                    f"cannot change the subscription {request.name!r}: it does not belong to {caller}. Use the "
+                    "subscriber's credentials, or the role writer for all databases"
+                )
+            )
+            return
+        # Use the higher backlog limit of voted transactions: the entry is small, and a pack may be waiting for it.
+        if self._admission.reject_write(responder, WriteKind.VOTED):
+            return
+        if request.tid:
+            responder.session.subscription = request.name
+        command = pb.SubscribeCommand(subscribe=request, stamp=self._stamp())
+        # An operator's job takes over a subscription that has no owner, or whose name a tenant used first.
+        is_owner = existing is None or (
+            not caller.is_scoped and (existing.owner.scoped or not existing.owner.name)
+        )
+        if is_owner and caller.name and request.tid and self._level() >= SUBSCRIPTION_OWNERS_LEVEL:
+            command.owner.name, command.owner.scoped = caller.name, caller.is_scoped
+        self._propose(pb.Command(subscribe=command), responder, partial(self._subscriptions_event, caller))
+
+    def set_site_role(self, request: pb.Stand, responder: Responder) -> None:
+        """Change this cluster's site role, or just report the role if the request contains no change.
+
+        Call this only on a ready leader.
+        """
+        caller = responder.session.caller
+        tenant = sanitize_text(caller.name or "(unnamed)") if caller.is_scoped else ""
+        if self._level() < SITES_LEVEL:
+            responder.reject(unsupported("secondary sites"))
+        elif request.WhichOneof("news") is None:
+            responder(self._site_role_event(tenant))
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            command = pb.StandCommand(stand=request, stamp=self._stamp())
+            if self._level() >= SITE_TENANT_LEVEL:
+                command.tenant = tenant
+            self._propose(pb.Command(stand=command), responder, partial(self._site_role_event, tenant))
+
+    def keep_garbage(self, request: pb.KeepGarbage, responder: Responder) -> None:
+        """Set the keep-garbage mark. Call this only on a ready leader."""
+        if self._level() < KEEP_GARBAGE_LEVEL:
+            responder.reject(unsupported("the keep-garbage mark"))
+        elif self._driver.engine.packs.keeps_garbage:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(keep_garbage=pb.KeepGarbage()), responder, self._pack_event)
+
+    def set_filling(self, request: pb.SetFilling, responder: Responder) -> None:
+        """Record that a copy begins or ends. Call this only on a ready leader."""
+        engine = self._driver.engine
+        if self._level() < FILLING_LEVEL:
+            responder.reject(unsupported("recording that a database is being filled"))
+        elif engine.state.is_filling if request.is_filling else not engine.filled_tid:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(set_filling=request), responder, self._pack_event)
+
+    def add_periods(self, request: pb.WrongPeriods, responder: Responder) -> None:
+        """Add the periods of a copy's source. Call this only on a ready leader."""
+        known = decode_periods(self._driver.engine.state.periods.ended)
+        if self._level() < PERIODS_LEVEL:
+            responder.reject(unsupported("recording periods of wrong tids"))
+        elif merge_periods((*known, *decode_periods(request))) == known:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(periods=pb.PeriodsCommand(ended=request)), responder, self._pack_event)
+
+    def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
+        """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""
+        responder(self._subscriptions_event(responder.session.caller))
+
+    def _stamp(self) -> int:
+        return int(max(0.0, self._clock()) * 1000)
+
+    def _subscriptions_event(self, caller: Caller) -> pb.Event:
+        engine = self._driver.engine
+        found = [redact(each, caller) for each in engine.subscriptions.by_name.values()]
+        reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
+        for each in reply.subscriptions:
+            each.ClearField("owner")  # the names of other callers are not for tenants
+        return pb.Event(subscriptions=reply)
+
+    def _pack_event(self) -> pb.Event:
+        return pb.Event(pack=self._driver.engine.packs.pack_state())
+
+    def _site_role_event(self, tenant: str) -> pb.Event:
+        event = pb.Event(standing=self._driver.engine.site_role)
+        if tenant and event.standing.tenant == tenant:
+            event.standing.tenant = ""
+        return event
+
+    def _propose(self, command: pb.Command, responder: Responder, make_event: Callable[[], pb.Event]) -> None:
+        try:
+            index = self._driver.propose(command.SerializeToString())
+        except NotLeader:
+            responder.respond_not_leader()
+        else:
+            self._proposals[index] = self._driver.term, responder, make_event
+
+    def _on_applied(self, entries: Sequence[tuple[Entry, ApplyResult]]) -> None:
+        for entry, outcome in entries if self._proposals else ():
+            if entry.index not in self._proposals:
+                continue
+            term, responder, make_event = self._proposals.pop(entry.index)
+            if entry.term != term:
+                responder(leadership_lost())
+            elif outcome.rejection:
+                responder.reject(invalid(outcome.rejection))
+            else:
+                responder(make_event())
+
+    def _on_role_change(self, change: RoleChange) -> None:
+        """Fail the pending proposals.
+
+        They may still be committed in a later term; clients retry with the next leader.
+        """
+        proposals, self._proposals = self._proposals, {}
+        for _term, responder, _told in proposals.values():
+            responder(leadership_lost())

@@ -1,0 +1,140 @@
+"""`restore --in-place`: selects the databases and their backups, shows the plan, and reports the result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.cluster import Cluster
+from raftstorage.node.diagnostics.overview import format_size
+from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
+from raftstorage.ops.backups.in_place import require_operator, restore_in_place
+from raftstorage.ops.backups.in_place_plan import RestorePlan
+from raftstorage.ops.backups.restore_targets import find_backup, select_one
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.inspection.joint import describe_split_commits, latest_tids
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import echo, print_result, prompt
+from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.tids import format_tid_time
+from raftstorage.proto.util.text import format_count
+
+#: The preview lists the classes with the most changed objects, up to this number.
+MAX_LISTED_CLASSES = 10
+
+
+def run_in_place(
+    location: str,
+    databases: Sequence[str],
+    *,
+    at: str,
+    storage: str,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+    wait_timeout: float,
+) -> None:
+    """Return `databases`, each given as addresses with its name, to the time `at` in the backup at `location`."""
+    begun, warnings = time.monotonic(), list[str]()
+
+    def confirm(plans: Sequence[RestorePlan]) -> bool:
+        echo("\n".join(line for plan in plans for line in _describe(plan)), err=as_json)
+        if not any(plan.objects for plan in plans):
+            return False
+        warnings.extend(_find_warnings(plans))
+        for warning in warnings:
+            echo(f"warning: {warning}", err=True)
+        question = "This also reverts the changes that are committed until it ends. Type yes to restore: "
+        if not (dry_run or yes or prompt(question).lower() in ("y", "yes")):
+            raise CommandError("nothing was restored")
+        return not dry_run
+
+    with ExitStack() as stack:
+        targets = [
+            stack.enter_context(open_cluster(each, "restore", wait_timeout, read_only=dry_run))
+            for each in databases
+        ]
+        for target in targets:  # every node would otherwise deliver a list of all restored oids
+            target.invalidations.needs_oids = False
+        if not dry_run:
+            require_operator(targets[0])
+        sources = [select_one(location, storage, at)] if storage else _select(location, targets, at)
+        plans, tid, held_seconds = restore_in_place(list(zip(sources, targets, strict=True)), confirm)
+    if tid is not None:
+        others = "".join(f" --with {_name(each)}" for each in targets[1:])
+        text = (
+            f"restored {format_count(sum(plan.objects for plan in plans), 'object')} in transaction {tid.hex()}, "
+            f"and held writers for {held_seconds:.1f} s\n"
+            f"to reverse the restore: raftstorage undo {tid.hex()} --database {databases[0]}{others}"
+        )
+    else:
+        text = "dry run: nothing was changed" if dry_run else "nothing differs, so nothing was changed"
+    fields = {
+        "last": max(plan.saved_tid for plan in plans).hex(),
+        "seconds": round(time.monotonic() - begun, 3),
+        "tid": tid and tid.hex(),
+        "held_seconds": round(held_seconds, 3),
+        "dry_run": dry_run,
+        "databases": {_name(plan.target): _as_json(plan) for plan in plans},
+        "warnings": warnings,
+    }
+    print_result(text, fields, as_json)
+
+
+def _name(target: Cluster) -> str:
+    return target.database or DEFAULT_DATABASE
+
+
+def _select(location: str, targets: Sequence[Cluster], at: str) -> list[RestorePoint]:
+    """Return each target's state at the time `at`. The states of several targets split no transaction."""
+    store = open_store(location)
+    if len(targets) > 1 and not is_backup_set(store):
+        raise CommandError(f"cannot restore several databases from {location}: it was not made with backup --all")
+    archives = [find_backup(location, each) for each in targets]
+    if len(targets) == 1:
+        return [RestorePoint(_name(targets[0]), archives[0], archives[0].resolve_point(at or None))]
+    locations = [each.store.name for each in archives]
+    points = {each.archive.store.name: each for each in BackupSet(store).resolve(at or None, only=locations)}
+    for target, wanted in zip(targets, locations, strict=True):
+        if wanted not in points:
+            raise CommandError(
+                f"cannot restore {_name(target)} in place: it was not in the backup at that time. Choose a later "
+                "time, or leave it out"
+            )
+    return [points[each] for each in locations]
+
+
+def _describe(plan: RestorePlan) -> Iterator[str]:
+    yield f"{plan.target.location}, compared with {format_tid_time(plan.saved_tid)} ({plan.saved_tid.hex()}):"
+    blobs = f", with {format_count(plan.blobs, 'blob')} ({format_size(plan.blob_bytes)})" if plan.blobs else ""
+    yield f"  {format_count(plan.objects, 'object')} to restore ({format_size(plan.record_bytes)}){blobs}"
+    for name, count in plan.classes.most_common(MAX_LISTED_CLASSES):
+        yield f"  {count:>10,}  {name}"
+    if plan.newer_objects:
+        yield f"  {format_count(plan.newer_objects, 'newer object')} to leave as garbage"
+
+
+def _find_warnings(plans: Sequence[RestorePlan]) -> Iterator[str]:
+    tids = (tid for plan in plans for tid in latest_tids(plan.target, plan.source.point))
+    yield from describe_split_commits([plan.target for plan in plans], tids, "restore it too: add --with {name}")
+    for plan in plans:
+        if plan.is_referenced and len(plans) == 1:
+            yield (
+                f"other databases may refer to objects in {_name(plan.target)}. Those references stay valid, and "
+                "newer objects keep their current state"
+            )
+
+
+def _as_json(plan: RestorePlan) -> dict[str, Any]:
+    return {
+        "last": plan.saved_tid.hex(),
+        "objects": plan.objects,
+        "bytes": plan.record_bytes,
+        "blobs": plan.blobs,
+        "blob_bytes": plan.blob_bytes,
+        "newer_objects": plan.newer_objects,
+        "classes": dict(plan.classes.most_common()),
+    }

@@ -1,0 +1,1 @@
+"""How commands open clusters, storages and backups, and compare their positions."""

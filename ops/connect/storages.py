@@ -1,0 +1,142 @@
+"""Opens the storages, object databases and cluster connections that a command needs, and parses their
+addresses.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftstorage.ops.output.errors import require_zodb
+from raftstorage.ops.output.terminal import echo
+from raftstorage.proto.databases import join_database, split_database
+from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
+from raftstorage.proto.transport.tls import client_access
+
+if TYPE_CHECKING:
+    from raftstorage.client import ClientStorage, Database
+    from raftstorage.client.cluster import Cluster
+
+_URI_PREFIX = "raftstorage://"
+
+
+def check_addresses(text: str) -> None:
+    """Raise ValueError unless ClientStorage accepts `text`: host:port,.../NAME or embedded:DIR."""
+    from raftstorage.client.cluster.addresses import parse_location
+
+    if not text.startswith("embedded:"):
+        parse_location(text)
+
+
+def require_existing(addresses: str) -> None:
+    """Raise EmbeddedError if opening `addresses` for writing would create a database. For dry runs."""
+    from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster
+
+    if addresses.startswith("embedded:"):
+        with open_cluster(addresses, "dry run", CONNECT_TIMEOUT_SECONDS, read_only=True):
+            pass
+
+
+def locate_siblings(addresses: str, names: Sequence[str] | None) -> list[str]:
+    """Return the addresses of the databases `names` in the same cluster. Raises ValueError for embedded:DIR."""
+    if names and addresses.startswith("embedded:"):
+        raise ValueError("--with needs a cluster, because embedded: opens only the default database")
+    return [join_database(split_database(addresses)[0], name) for name in names or ()]
+
+
+@contextmanager
+def open_client(
+    addresses: str, wait_timeout: float, command: str, *, inspect_only: bool = False, **options: Any
+) -> Iterator[ClientStorage]:
+    """Open a storage that sees every transaction committed before this call.
+
+    With `inspect_only`, the storage is read-only, and if the cluster has no quorum it prints a warning and reads
+    from any reachable node. Raises CommandError if ZODB is not installed.
+    """
+    require_zodb(f"raftstorage {command}")
+    check_addresses(addresses)
+    from raftstorage.client import ClientDisconnected, ClientStorage
+    from raftstorage.ops.connect.clusters import open_or_connect
+
+    options |= {"wait_timeout": wait_timeout, "read_only": inspect_only, "warm_start": False}
+    open_now = partial(ClientStorage, consistency="linearizable", **options)
+    storage: ClientStorage = open_or_connect(addresses, open_now)
+    try:
+        try:
+            storage.sync()
+        except ClientDisconnected as error:
+            if not (inspect_only and storage.is_connected()):
+                raise
+            echo(f"{error}: the latest transactions may be missing from this output", err=True)
+            storage.close()
+            storage = open_or_connect(addresses, partial(ClientStorage, **options))
+        yield storage
+    finally:
+        storage.close()
+
+
+@contextmanager
+def open_objects(database: str, wait_timeout: float, *, read_only: bool = False) -> Iterator[Database]:
+    """Open an object database. `database` is a list of addresses, or any URI that `raftstorage.client.open`
+    accepts.
+    """
+    from raftstorage.client import open as open_database
+    from raftstorage.ops.connect.clusters import open_or_connect
+
+    is_backup_uri = database.startswith("backup:")
+    if is_backup_uri or "://" in database:
+        if read_only and not is_backup_uri:  # a backup is always read-only
+            database += f"{'&' if '?' in database else '?'}read_only=1"
+        with open_database(database) if is_backup_uri else open_database(database, warm_start=False) as db:
+            yield db
+        return
+    with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
+        options: dict[str, Any] = {"read_only": read_only, "wait_timeout": wait_timeout, "blob_dir": blobs}
+        opener = partial(open_database, consistency="linearizable", warm_start=False, **options)
+        with open_or_connect(database, opener) as db:
+            yield db
+
+
+def normalize_site(site: str) -> str:
+    """Return the canonical name of a site: its addresses, or "backup:" followed by an absolute path or a URL.
+
+    `site` may also be a raftstorage:// URI, a bucket URL or a path. Raises ValueError or BackupError if it is
+    invalid.
+    """
+    if site.startswith(_URI_PREFIX):
+        if "?" in site:
+            raise ValueError(f"invalid site {site}: give its addresses alone, without options")
+        site = site.removeprefix(_URI_PREFIX).removesuffix("/")
+    elif (location := backup_location(site)) is not None:
+        from raftstorage.client.backup.locations import open_store
+
+        location = open_store(location).name
+        return BACKUP_PREFIX + (location if "://" in location else str(Path(location).absolute()))
+    check_addresses(site)
+    return site
+
+
+class ClusterConnections(ExitStack):
+    """Opens connections to clusters, and closes them all on exit.
+
+    `name` is the client name that the nodes see. `connect_timeout` is how many seconds to wait for the first node
+    to respond.
+    """
+
+    def __init__(self, name: str, wait_timeout: float, connect_timeout: float) -> None:
+        super().__init__()
+        self._name = name
+        self._wait_timeout = wait_timeout
+        self._connect_timeout = connect_timeout
+
+    def open_cluster(self, addresses: str, tls: Path | None = None) -> Cluster:
+        from raftstorage.client.cluster import Cluster
+
+        cluster = Cluster(addresses, name=self._name, wait_timeout=self._wait_timeout, access=client_access(tls))
+        self.callback(cluster.close)
+        cluster.open(timeout=self._connect_timeout)
+        return cluster

@@ -1,0 +1,1 @@
+"""What commands print: terminal output, progress bars and errors."""

@@ -1,0 +1,1 @@
+"""The syntax of the settings that nodes and commands share."""
