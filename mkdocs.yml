@@ -71,7 +71,6 @@ nav:
       - Automatic upkeep: operations/upkeep.md
       - Backup: operations/backup.md
       - Point-in-time restore: operations/restore.md
-      - Backup retention: operations/retention.md
       - Encrypted backups: operations/encryption.md
       - Object stores: operations/object-stores.md
       - Recovering from quorum loss: operations/quorum-loss.md
@@ -100,6 +99,7 @@ nav:
       - Formats: reference/formats.md
       - Wire protocol: reference/wire-protocol.md
       - Versions: reference/versions.md
+      - Known issues: reference/known-issues.md
       - Glossary: reference/glossary.md
   - Internals:
       - Code map: internals/code-map.md

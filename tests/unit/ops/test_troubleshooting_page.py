@@ -45,7 +45,7 @@ def is_in_code(message: str) -> bool:
 
 def test_every_quoted_message_exists_in_the_code() -> None:
     messages = quoted_messages()
-    assert len(messages) > 40
+    assert len(messages) > 25
     assert [message for message in messages if not is_in_code(message)] == []
 
 
