@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from http import HTTPStatus
@@ -45,6 +45,8 @@ PART_BYTES, MAX_CONCURRENT_PARTS, MAX_PARTS = 8 << 20, 3, 9_000
 RETRY_POLICY, FIRST_RETRY_POLICY = (120, 300, 12), (15, 15, 3)
 #: Attempts of a conditional PUT that S3 rejects with status 409, and the step by which the pause grows.
 MAX_CONFLICT_ATTEMPTS, CONFLICT_BACKOFF_SECONDS = 4, 0.1
+#: How often the main thread runs pending signal handlers while it waits for a request.
+SIGNAL_CHECK_SECONDS = 0.2
 #: Attempts to fetch a page of a listing if the response is interrupted.
 MAX_LIST_ATTEMPTS = 10
 #: Stores need not list in order, so a listing is normally read completely and sorted. A listing with more entries
@@ -524,6 +526,9 @@ def _call(request: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
             result.set_exception(error)
 
     threading.Thread(target=run, name="raftstorage-object-store", daemon=True).start()
+    # A signal does not interrupt a wait that begins just after it, or if another thread has received it.
+    while not wait([result], SIGNAL_CHECK_SECONDS).done:
+        pass
     return result.result()
 
 

@@ -10,6 +10,7 @@ import sys
 import threading
 from contextlib import closing
 from pathlib import Path
+from traceback import extract_stack
 from unittest.mock import Mock
 
 import obstore
@@ -246,6 +247,28 @@ def test_sigterm_interrupts_a_request_that_gets_no_response(s3, bucket):
         finally:
             process.kill()
             released.set()
+
+
+def test_a_signal_that_another_thread_receives_interrupts_a_request():
+    released = threading.Event()
+
+    def request():
+        wait_until_main_thread_blocks()
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+        return released.wait(60)
+
+    def wait_until_main_thread_blocks():
+        frame = lambda: sys._current_frames()[threading.main_thread().ident]  # noqa: E731
+        while frame().f_code.co_name != "wait" or any(each.name == "start" for each in extract_stack(frame())):
+            released.wait(0.001)
+
+    finished = []
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            object_store._call(lambda: finished.append(request()))
+        assert finished == []
+    finally:
+        released.set()
 
 
 def test_google_federation_credentials_are_refused_with_advice(tmp_path, monkeypatch):
