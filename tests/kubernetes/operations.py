@@ -188,7 +188,7 @@ def check_reinstall(objects: Release) -> None:
     def sh(commands: str) -> str:
         return plain.sh(commands.replace("objects", "plain").replace("helm ", "helm3 "))
 
-    install, test = manual.block("docker push").splitlines()[2:]
+    install, test = manual.block("helm install").splitlines()[2:]
     assert "the database is still empty" in sh(f"{install} {SMALL}; {test}")
     shell = "kubectl exec objects-raftstorage-0 -- raftstorage shell localhost:7441 --command"
     sh(f"{shell} 'root.answer = 42; transaction.commit()'")
