@@ -427,6 +427,8 @@ class Replicas:
         if welcome.set_back or (self.history and welcome.leader.history not in ("", self.history)):
             self._adopt_timeline(connection, welcome)
         if not welcome.set_back and self._may_be_rolled_back(connection, welcome):
+            if connection.after_tid != self._invalidations.latest:
+                raise EOFError(f"{address} checked a tid that this client has since passed; reconnecting")
             log.warning(
                 "%s was packed while this client was disconnected, so the client's last transaction %s cannot be "
                 "verified; clearing the cache, and failing open transactions with a retryable error",

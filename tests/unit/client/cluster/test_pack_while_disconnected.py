@@ -12,9 +12,10 @@ from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.service.rollback_detection import RollbackDetector
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError
-from ZODB.utils import z64
+from ZODB.utils import p64, u64, z64
 
 from tests.support.gated_cluster import start_gated_nodes
 from tests.support.in_process import SECONDS
@@ -129,3 +130,18 @@ def test_a_lookup_never_commits_a_vote(nodes, open_database):
         cluster.resolve_outcome(unknown)
     storage.tpc_abort(metadata)
     assert cluster.read_point() == last
+
+
+def test_a_late_handshake_about_an_older_tid_is_repeated(nodes, open_database):
+    """Another node has delivered later transactions since the Hello, so nothing needs to be discarded."""
+    (name,) = create_databases(nodes, 1)
+    db = open_database(name, is_gated=False)
+    older = db.lastTransaction()
+    change_and_pack(db)
+    replicas = db.storage.cluster._replicas
+    packed = p64(u64(db.lastTransaction()) + 1)
+    welcome = pb.Welcome()
+    welcome.CopyFrom(replicas.limits)
+    welcome.common_tid, welcome.packed, welcome.last_tid = b"", packed, packed
+    with pytest.raises(EOFError, match="has since passed"):
+        replicas.on_connected(mock.Mock(after_tid=older), welcome)
