@@ -30,7 +30,7 @@
       </description>
     </key>
 
-    <key name="storage" datatype="raftstorage.client.cluster.addresses.FallbackName" required="no">
+    <key name="storage" datatype="raftstorage.proto.addresses.FallbackName" required="no">
       <description>
         The name of the database in the cluster, as in ZEO. Defaults to 1, the default database. While the cluster
         has no named databases, any name opens the default database, with a warning.

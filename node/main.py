@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from raftstorage.node.engine.types import EngineError, EngineWriteError
 from raftstorage.node.membership.join import JoinError
 from raftstorage.node.monitoring.tracing import start_tracing
 from raftstorage.node.node import Node
-from raftstorage.node.options import MIB, NodeOptions, OptionError, parse_members, parse_versions, split_addresses
+from raftstorage.node.options import NodeOptions, OptionError, check_option, parse_versions
 from raftstorage.node.process.logging import LogContext, flush_log, log_to_stderr
 from raftstorage.node.process.output import STDOUT_DESCRIPTOR, BackgroundWriter
 from raftstorage.node.process.runtime import (
@@ -39,7 +40,8 @@ from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import WalError
 from raftstorage.proto.auth import TokenError
-from raftstorage.proto.settings.node_flags import NodeFlags, node_command
+from raftstorage.proto.settings.node_command import node_command
+from raftstorage.proto.settings.node_flags import NodeFlags
 from raftstorage.proto.settings.node_settings import SettingsError, apply_settings, expand_units
 from raftstorage.proto.transport.tls import TlsError
 from raftstorage.proto.util.event_loop import new_event_loop
@@ -130,55 +132,12 @@ async def _start_unless_stopped(node: Node, stopping: asyncio.Task[Any]) -> bool
 
 def build_options(flags: NodeFlags) -> NodeOptions:
     """Convert parsed flags to a node's configuration. Raises OptionError if they are invalid."""
-    return NodeOptions(
-        flags.node_id,
-        flags.directory,
-        parse_members(flags.member or ()),
-        flags.listen,
-        flags.cluster_id,
-        flags.metrics,
-        flags.tick_ms,
-        flags.election_ticks,
-        flags.max_record_bytes,
-        flags.max_transaction_bytes,
-        flags.lease_ms,
-        flags.log_format,
-        flags.log_level,
-        split_addresses(flags.join or ()),
-        flags.learner,
-        flags.standby,
-        flags.alone,
-        flags.advertise,
-        flags.log_keep_mib * MIB,
-        flags.log_keep_seconds,
-        flags.snapshot_mib_per_second * MIB,
-        flags.disk_reserve_bytes,
-        flags.join_seconds,
-        flags.rejoin,
-        flags.max_blob_bytes,
-        flags.cache_mib * MIB,
-        split_addresses(flags.ask or ()),
-        flags.tls,
-        flags.tokens,
-        flags.insecure,
-        flags.health,
-        flags.metrics_tls,
-        flags.zone,
-        flags.read_weight,
-        flags.pack_wait_seconds,
-        advertise_ip=flags.advertise_ip,
-        blob_store=flags.blob_store,
-        await_restore=flags.await_restore,
-        without_backup=flags.without_backup,
-        max_reservation_ms=flags.max_reservation_ms,
-        relay=not flags.no_relay,
-    )
+    return NodeOptions(**{each.name: getattr(flags, each.name) for each in fields(NodeOptions)})
 
 
 def _run(flags: NodeFlags) -> None:
     options, upkeep = build_options(flags), UpkeepOptions.from_flags(flags)
-    if flags.ready not in ("json", "text"):
-        raise OptionError(f"--ready {flags.ready!r} is not one of json, text")
+    check_option("ready", flags.ready)
     versions = parse_versions(flags.pretend_versions)
     if flags.check:
         Security.from_options(options)
@@ -206,7 +165,7 @@ def main(arguments: Sequence[str]) -> int:
         else:
             command, name, words = node_command(), "python -m raftstorage.node", list(arguments)
             if not {"--help", "-h"} & set(words):
-                words = apply_settings(command.params, words, os.environ)
+                words = apply_settings(words, os.environ)
         status = command.main(expand_units(words), prog_name=name, standalone_mode=False)
         if isinstance(status, NodeFlags):
             _run(status)

@@ -33,7 +33,7 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.tracing import TracedObserver, TracedTransport, Tracing
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
-from raftstorage.node.options import NodeOptions, split_address
+from raftstorage.node.options import NodeOptions
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
@@ -67,6 +67,7 @@ from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.supervisor import Supervisor
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
+from raftstorage.proto.addresses import split_address
 from raftstorage.proto.admin_pb2 import ConnectionProblem
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
@@ -560,7 +561,7 @@ class Node:
         host, _port = self.options.listen_address.rsplit(":", 1)
         self.address = f"{host}:{self._server.bind(self.options.listen_address)}"
         if self.options.metrics:
-            host, port = split_address(self.options.metrics)
+            host, port = split_address(self.options.metrics, allow_any_port=True)
             try:
                 tls = self._security.files if self.options.metrics_tls else None
                 port = self.metrics.serve(host, port, tls, self._watcher.document)

@@ -31,29 +31,3 @@ def check_name(name: str) -> str:
             "'_', '.' or '-', starting with a letter or a digit"
         )
     return name
-
-
-def split_database(addresses: str) -> tuple[str, str]:
-    """Split "host:port,host:port/NAME" into the addresses and the database name, which is "" if there is none.
-
-    Any of the addresses may have the name. An `embedded:` directory, a `unix:` socket and a URI are returned
-    unchanged. Raises ValueError if the name is invalid, or if the addresses have different names.
-    """
-    if addresses.lstrip().startswith("embedded:") or "://" in addresses:
-        return addresses, ""
-    parts, names = [], set()
-    for part in addresses.split(","):
-        address, slash, name = part.partition("/")
-        if slash and not part.lstrip().startswith("unix:/"):
-            names.add(check_name(name.strip()))
-            parts.append(address)
-        else:
-            parts.append(part)
-    if len(names) > 1:
-        raise ValueError(f"{addresses!r} names several databases: give one name, after the last address")
-    return ",".join(parts), next(iter(names), "")
-
-
-def join_database(addresses: str, name: str) -> str:
-    """Return the addresses followed by "/NAME", or the addresses alone for the default database."""
-    return addresses if is_default_name(name) else f"{addresses}/{name}"

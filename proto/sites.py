@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from raftstorage.proto.addresses import CLUSTER_SCHEME
+
 #: The prefix that marks a backup location wherever a cluster's addresses are accepted.
 BACKUP_PREFIX = "backup:"
 #: The prefix of the subscriber name of a secondary site.
@@ -25,4 +27,4 @@ def backup_location(site: str) -> str | None:
     is_location = site.startswith((BACKUP_PREFIX, "/", "./", "../", "~")) or "://" in site
     location = site.removeprefix(BACKUP_PREFIX)
     is_port = re.split("[,/]", location)[0].isdigit()  # host:port, with a host named "backup"
-    return location if is_location and not is_port and not site.startswith("raftstorage://") else None
+    return location if is_location and not is_port and not site.startswith(CLUSTER_SCHEME) else None

@@ -12,6 +12,7 @@ import grpc
 from raftstorage.client.errors import AccessDenied, ClientDisconnected, ClusterError, NoSuchDatabase
 from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.addresses import parse_location
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
@@ -19,8 +20,6 @@ from raftstorage.proto.transport.channels import (
     describe_rpc_error,
 )
 from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
-
-from .addresses import parse_location
 
 if TYPE_CHECKING:
     from .cluster import Cluster

@@ -49,7 +49,7 @@ from raftstorage.client.routing.retry import (
 )
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.addresses import FallbackName, check_embedded_name, join_database, parse_location
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import InlineEventLoop
@@ -57,7 +57,6 @@ from raftstorage.proto.util.text import sanitize_text
 from raftstorage.proto.util.threads import is_gevent_patched
 from raftstorage.proto.util.tracing import get_tracer
 
-from .addresses import FallbackName, check_embedded_name, parse_location
 from .blob_pipe import Pipe
 from .catch_up import DEFERRAL_PAUSE_SECONDS
 from .direct import DIRECT_CALLS, DirectStreamPool

@@ -34,12 +34,12 @@ from raftstorage.client.routing.retry import Call, Flow, Signal, Step, StreamLos
 from raftstorage.client.routing.sites import Site, is_successor, is_unrelated, preserves_history
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import FallbackName, parse_addresses
 from raftstorage.proto.databases import MAX_NAME_CHARS, is_default_name
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
 
-from .addresses import FallbackName, parse_addresses
 from .catch_up import CatchUp
 from .invalidations import InvalidationQueue
 from .loop import Result

@@ -14,10 +14,10 @@ from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Random
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import FallbackName, parse_address
 from raftstorage.proto.databases import MAX_NAME_CHARS
 from raftstorage.proto.tids import Z64
 
-from .addresses import FallbackName, parse_address
 from .paths import Dial
 from .session import Connection
 

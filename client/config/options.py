@@ -7,24 +7,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.proto.util.text import parse_duration, parse_percent, parse_size
-
-from ..cluster.addresses import FallbackName, normalize_location
+from raftstorage.proto.addresses import FallbackName, normalize_location
+from raftstorage.proto.util.text import parse_boolean, parse_duration, parse_percent, parse_size
 
 if TYPE_CHECKING:
     from ..storage import ClientStorage
 
 log = logging.getLogger(__name__)
-
-#: The spellings of booleans that ZConfig (yes, on, true) and zodburi (1, t) accept.
-_TRUE, _FALSE = ("yes", "true", "on", "1", "t"), ("no", "false", "off", "0", "f")
-
-
-def parse_boolean(text: str) -> bool:
-    """Parse a boolean such as "yes" or "off". Raises ValueError if the text is not recognized."""
-    if text.lower() not in _TRUE + _FALSE:
-        raise ValueError(f"not a valid boolean value: {text!r}")
-    return text.lower() in _TRUE
 
 
 def parse_count(text: str) -> int:

@@ -11,10 +11,12 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
+from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME
 from raftstorage.proto.util.extras import missing_extra_message
+from raftstorage.proto.util.text import parse_boolean
 
 from .compat import is_compat_key, translate_keys
-from .options import OPTIONS, open_storage, parse_boolean, parse_servers
+from .options import OPTIONS, open_storage, parse_servers
 
 if TYPE_CHECKING:
     from ..storage import ClientStorage
@@ -36,7 +38,7 @@ def resolve_cluster(uri: str, **defaults: Any) -> Resolved:
     Raises:
         ValueError: The URI or one of its options is invalid.
     """
-    location, query = _split(uri, "raftstorage://")
+    location, query = _split(uri, CLUSTER_SCHEME)
     return _resolve(parse_servers([location.removesuffix("/")]), query, uri, defaults)
 
 
@@ -53,7 +55,7 @@ def resolve_embedded(uri: str, **defaults: Any) -> Resolved:
     Raises:
         ValueError: The URI or one of its options is invalid.
     """
-    directory, query = _split(uri, "raftstorage+embedded://")
+    directory, query = _split(uri, EMBEDDED_SCHEME)
     if not directory:
         raise ValueError(f"{uri}: no directory given")
     path = os.path.normpath(directory)  # normpath keeps a leading double slash

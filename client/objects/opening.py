@@ -8,7 +8,9 @@ from collections.abc import Iterable, MutableMapping
 from functools import partial
 from typing import Any, Never
 
-from ..config.options import parse_boolean
+from raftstorage.proto.addresses import CLUSTER_SCHEME, URI_SCHEMES
+from raftstorage.proto.util.text import parse_boolean
+
 from ..storage import ClientStorage
 from ..storage.blobs import TEMPORARY_BLOB_DIR
 from ..storage.option_validation import validate_options
@@ -145,10 +147,10 @@ def open_storage(location: str, options: dict[str, Any]) -> Any:
                     f"cannot open {location!r} with read_only: a new in-memory database would stay empty"
                 )
         return MemoryStorage()
-    if location.startswith(("raftstorage://", "raftstorage+embedded://")):
+    if location.startswith(URI_SCHEMES):
         from ..config.uri import resolve_cluster, resolve_embedded
 
-        make, unknown = (resolve_cluster if location.startswith("raftstorage://") else resolve_embedded)(
+        make, unknown = (resolve_cluster if location.startswith(CLUSTER_SCHEME) else resolve_embedded)(
             location, **_with_defaults(options)
         )
         if unknown:

@@ -1,23 +1,28 @@
-"""The node options reference, from the command line of `raftstorage serve`."""
+"""The node options reference, from the table of node options."""
 
 from __future__ import annotations
 
-from typing import Any
+from raftstorage.proto.settings.node_flags import Group, list_flags
 
-import typer.main
-from raftstorage.ops.cli import app
-
-from .cli import parameter_table
+from .markdown import code, table
 
 INTRODUCTION = """\
-These are the options of `raftstorage serve`, which runs one node. An option whose name ends in `-bytes` also
-accepts a size such as `128M`, and one whose name ends in `-seconds` accepts a duration such as `1d`. See also the
+These are the options of `raftstorage serve`, which runs one node. Only `--dir` is required. A SIZE is a number of
+bytes or has a unit, such as `128M`. A DURATION is a number of seconds or has a unit, such as `1d`. See also the
 [exit codes](environment.md#exit-codes).
 
 Every option can also be set in a
-[configuration file or variable](../operations/systemd.md#use-a-configuration-file-or-variables)."""
+[configuration file or variable](../operations/systemd.md#use-a-configuration-file-or-variables).
+`raftstorage serve --help` omits the last two sections, and `python -m raftstorage.node --help` includes them."""
 
 
 def render() -> list[str]:
-    root: Any = typer.main.get_command(app)
-    return ["# Node options", INTRODUCTION, parameter_table(root.commands["serve"].params)]
+    blocks = ["# Node options", INTRODUCTION]
+    for group in Group:
+        if group is not Group.TESTS:
+            rows = [
+                (code(f"{flag.name} {flag.metavar}".strip()), code(flag.default_text), flag.help)
+                for flag in list_flags(group)
+            ]
+            blocks += [f"## {group.value}", table(("Option", "Default", "Description"), rows)]
+    return blocks

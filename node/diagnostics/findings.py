@@ -11,7 +11,8 @@ from typing import Literal
 
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS, UPKEEP_LEVEL
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.databases import is_default_name, join_database
+from raftstorage.proto.addresses import join_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.settings.upkeep import VERIFY
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid, tid_to_seconds

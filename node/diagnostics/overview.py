@@ -9,6 +9,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.util.text import format_duration, format_size
 
 from .clocks import cluster_time
 from .databases import DatabaseSummary, has_names, summarize_databases
@@ -280,24 +281,6 @@ def _format_rate(value: float) -> str:
 
 def _format_ms(seconds: float) -> str:
     return f"{seconds * 1000:,.1f}"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in the largest suitable unit, such as "3 h"."""
-    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
-
-
-def format_size(count: int) -> str:
-    """Format a byte count with a binary unit, such as "1.5 MiB"."""
-    value = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
 
 
 def _format_clock(at: float, age: float = 0.0) -> str:

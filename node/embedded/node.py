@@ -60,7 +60,7 @@ from raftstorage.node.embedded.service import TICK_SECONDS, Interrupted, LocalSe
 from raftstorage.node.embedded.spawn import is_daemon_starting, spawn_daemon, spawn_successor
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
-from raftstorage.node.options import DEFAULT_MAX_RECORD_BYTES, DEFAULT_MAX_TRANSACTION_BYTES, MIB, check_limits
+from raftstorage.node.options import check_limits
 from raftstorage.node.process.runtime import StallMonitor, run_in_thread, start_background_task
 from raftstorage.node.raft.membership import Member
 from raftstorage.node.raft.types import Config, Message
@@ -70,8 +70,15 @@ from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.rpc.server import PortInUse, Server
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.versions import VERSIONS
-from raftstorage.proto import admin_pb2_grpc, storage_pb2_grpc
-from raftstorage.proto.transport.channels import SOCKET_NAME, UNIX_PREFIX
+from raftstorage.proto import (
+    MAX_RECORD_BYTES_DEFAULT,
+    MAX_TRANSACTION_BYTES_DEFAULT,
+    admin_pb2_grpc,
+    storage_pb2_grpc,
+)
+from raftstorage.proto.addresses import UNIX_PREFIX
+from raftstorage.proto.settings.node_flags import MIB
+from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.transport.dialing import dial
 from raftstorage.proto.util.event_loop import ServiceStopped
 
@@ -81,7 +88,7 @@ log = logging.getLogger(__name__)
 
 #: The same default limits as a standalone node has (see `options.py`).
 DEFAULT_LIMITS = SessionLimits(
-    max_record_bytes=DEFAULT_MAX_RECORD_BYTES, max_transaction_bytes=DEFAULT_MAX_TRANSACTION_BYTES
+    max_record_bytes=MAX_RECORD_BYTES_DEFAULT, max_transaction_bytes=MAX_TRANSACTION_BYTES_DEFAULT
 )
 #: Bytes of log applied per event loop iteration.
 MAX_APPLY_BYTES = 64 << 10

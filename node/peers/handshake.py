@@ -13,11 +13,11 @@ import grpc.aio
 from raftstorage.node.datadir.clone_detection import CloneDetector
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.options import OptionError, split_address
 from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.versions import Versions, negotiate_version
 from raftstorage.proto import raft_pb2 as pb
+from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport.dialing import MAX_IP_HINTS, ip_hint
 from raftstorage.proto.versions import format_range, supported_range
 
@@ -265,8 +265,8 @@ class Handshaker:
 def is_dialable(address: str) -> bool:
     """Return whether `address` is a valid HOST:PORT with a non-zero port."""
     try:
-        return len(address) <= _MAX_ADDRESS and address.isprintable() and split_address(address)[1] > 0
-    except OptionError:
+        return len(address) <= _MAX_ADDRESS and address.isprintable() and bool(split_address(address))
+    except ValueError:
         return False
 
 

@@ -22,8 +22,8 @@ from typing import Any, NoReturn
 import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
-from raftstorage.node.options import split_address
 from raftstorage.node.rpc.limits import UNAUTHENTICATED, ExtraConnection, Tenant, TenantLimiter
+from raftstorage.proto.addresses import UNIX_PREFIX, join_address, split_address
 from raftstorage.proto.transport.calls import (
     EOF,
     Call,
@@ -33,7 +33,7 @@ from raftstorage.proto.transport.calls import (
     metadata_from_headers,
     status_to_trailers,
 )
-from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES, UNIX_PREFIX
+from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.transport.http2 import ENHANCE_YOUR_CALM, STREAM_RESET, Headers, Http2Connection, Stream
 from raftstorage.proto.transport.sockets import unix_socket
 from raftstorage.proto.transport.tls import GUEST_NAME, VALIDITY_ERRORS_BY_CODE
@@ -602,7 +602,7 @@ def _listen(address: str) -> tuple[list[socket.socket], int]:
     """
     if address.startswith(UNIX_PREFIX):
         return [_listen_unix(Path(address.removeprefix(UNIX_PREFIX)))], 0
-    host, port = split_address(address)
+    host, port = split_address(address, allow_any_port=True)
     found: list[socket.socket] = []
     try:
         # For a wildcard address, use one dual-stack socket that accepts both IPv4 and IPv6.
@@ -634,8 +634,7 @@ def _listen(address: str) -> tuple[list[socket.socket], int]:
 def _format_peer(where: Any) -> str:
     if isinstance(where, str):  # clients of a Unix socket have no address
         return "this machine"
-    host, port = where[:2]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return join_address(*where[:2])
 
 
 async def wait_for_writer(writer: asyncio.Task[Any]) -> None:

@@ -14,11 +14,12 @@ from typing import Any
 
 from grpc_health.v1 import health_pb2_grpc
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.options import NodeOptions, split_address
+from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server
 from raftstorage.node.rpc.x509 import RevocationList
+from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.tls import (
     GUEST_CERTIFICATE,
     Access,
@@ -179,7 +180,7 @@ def _optional_client_auth_context(files: TlsFiles) -> ssl.SSLContext:
 
 def is_loopback(address: str) -> bool:
     """Return whether the host:port `address` is reachable only from this machine."""
-    host = split_address(address)[0]
+    host = partition_address(address)[0]
     if host == "localhost":
         return True
     try:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftstorage.node.options import MIB, OptionError
+from raftstorage.node.options import OptionError
 from raftstorage.proto.databases import check_name
 from raftstorage.proto.settings.backup_key import load_key
-from raftstorage.proto.settings.node_flags import NodeFlags
+from raftstorage.proto.settings.node_flags import MIB, NodeFlags
 from raftstorage.proto.settings.retention import parse_retention
 from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
 from raftstorage.proto.stores.locations import absolute_location, has_credentials, parse_location
@@ -104,7 +104,7 @@ def _normalize_settings(flags: NodeFlags) -> Settings:
         "blob-store": (flags.offload_after and flags.blob_store, _normalize_location),
         "offload-after": (flags.offload_after, _normalize_days),
         "pack-days": (flags.pack_days, _normalize_pack_days),
-        "pack-collect": (" ".join(flags.pack_collect or ()), _normalize_names),
+        "pack-collect": (" ".join(flags.pack_collect), _normalize_names),
         "verify-every": (flags.verify_every or interval, _normalize_interval),
         "upkeep-time": (flags.upkeep_time, _normalize_time),
     }

@@ -12,9 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from raftstorage.node.diagnostics.overview import format_duration, format_size
 from raftstorage.proto.settings.upkeep import MAX_REPORT_CHARS, PARENT_VARIABLE, REPORT_VARIABLE
-from raftstorage.proto.util.text import sanitize_text
+from raftstorage.proto.util.text import format_duration, format_size, sanitize_text
 
 log = logging.getLogger(__name__)
 

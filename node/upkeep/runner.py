@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.process import JobProcess
 from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, TRUSTED_TIME_VARIABLE
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
+from raftstorage.proto.util.text import format_size
 
 log = logging.getLogger(__name__)
 

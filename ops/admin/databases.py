@@ -7,15 +7,15 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import typer
-from raftstorage.client.cluster.addresses import FallbackName
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.client.errors import ClientDisconnected, ClusterError, EmbeddedError
-from raftstorage.ops.admin.status import split_location
+from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error
-from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
+from raftstorage.proto.addresses import FallbackName, is_embedded, join_database, split_database
+from raftstorage.proto.databases import DEFAULT_DATABASE
 
 #: How long `resolve_storage_name` waits for a leader, and then for any node.
 RESOLVE_TIMEOUT_SECONDS = 2.0
@@ -31,7 +31,7 @@ class Outcome(NamedTuple):
 
 def require_whole_cluster(addresses: str) -> None:
     """Raise CommandError unless `addresses` name a cluster, as --all requires, rather than one database."""
-    if addresses.startswith("embedded:"):
+    if is_embedded(addresses):
         raise CommandError(
             "--all needs a cluster, because embedded: opens only the default database. Run `raftstorage serve` on "
             "the directory",

@@ -13,6 +13,7 @@ from raftstorage.ops.admin.status import StatusClient, find_unqueried_members, s
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
+from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.forwarder import ReportedMember
 from rich.console import Console
 from rich.table import Table
@@ -172,7 +173,7 @@ def remove_by_address(addresses: Sequence[str], timeout: float, leaving: Sequenc
 def _host_resolves(address: str) -> bool:
     """Return whether the address's host name resolves. Also returns True if the resolver is unavailable."""
     try:
-        socket.getaddrinfo(address.rpartition(":")[0].strip("[]"), None)
+        socket.getaddrinfo(partition_address(address)[0], None)
     except socket.gaierror as error:
         return error.errno not in UNKNOWN_HOST_ERRORS
     return True

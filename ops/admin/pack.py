@@ -12,8 +12,7 @@ from raftstorage.client.cluster import Cluster, admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.errors import RequestRefused
-from raftstorage.node.diagnostics.overview import format_size
-from raftstorage.ops.admin.status import split_location
+from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import TerminalProgress
@@ -30,7 +29,7 @@ from raftstorage.proto.tids import (
     seconds_to_tid,
     validate_pack_time,
 )
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 from rich.console import Console
 from rich.progress import TextColumn
 

@@ -14,7 +14,6 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.times import resolve_pack_time
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import printable
@@ -22,7 +21,7 @@ from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto.records import references, unwrap
 from raftstorage.proto.tids import Z64, format_tid_time, next_tid
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 
 PREFETCH_BATCH_SIZE = 1000
 #: The text output lists at most this many classes; `--json` has all of them.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -23,17 +22,17 @@ from raftstorage.node.diagnostics.overview import (
     NO_VALUE,
     Column,
     format_database,
-    format_duration,
     format_jobs,
-    format_size,
 )
 from raftstorage.node.diagnostics.status import NodeStatus, find_common_timeline, has_quorum, leader_of
 from raftstorage.node.diagnostics.upkeep import find_upkeep_source, is_overdue, list_notices
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.addresses import is_embedded
 from raftstorage.proto.admin_pb2 import Copy, Followed
-from raftstorage.proto.databases import is_default_name, split_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, tid_to_seconds
 from raftstorage.proto.transport.channels import (
@@ -43,12 +42,10 @@ from raftstorage.proto.transport.channels import (
     describe_rpc_error,
 )
 from raftstorage.proto.transport.forwarder import ReportedMember, find_forwarders, member_channel
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_duration, format_size
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
-
-DEFAULT_ADDRESSES = "127.0.0.1:7441,127.0.0.1:7442,127.0.0.1:7443"
 
 #: How long a command waits for each node when it only needs a list of the databases.
 STATUS_TIMEOUT_SECONDS = 2.0
@@ -59,9 +56,6 @@ MAX_CONTENDED_CLASSES = 5
 HEALTH_STYLES = {"healthy": "bold green", "degraded": "bold yellow", "unavailable": "bold red"}
 
 NO_PATH = "UNAVAILABLE: its address does not lead to it from this machine, and no node relays to it"
-
-#: The scheme of an address that names a data directory: `embedded:DIR`.
-EMBEDDED = "embedded"
 
 # Reconnect quickly to a restarted node. gRPC's default backoff grows to two minutes.
 CHANNEL_OPTIONS = [
@@ -75,35 +69,6 @@ CHANNEL_OPTIONS = [
 _PREAMBLE = re.compile(
     r"^failed to connect to all addresses; last error: UNKNOWN: (.*: Failed to connect to remote host: )?"
 )
-
-
-def split_addresses(addresses: str) -> list[str]:
-    """Split `host:port,host:port` into a list.
-
-    Raises ValueError if the list is empty, an address is malformed, or the address is `embedded:DIR`, which has no
-    port to connect to.
-    """
-    scheme, _, directory = addresses.strip().partition(":")
-    if scheme == EMBEDDED:
-        raise ValueError(
-            "this command needs a node that listens on a port: run `raftstorage serve --dir "
-            f"{shlex.quote(directory or 'DIR')}`, then repeat the command with --addresses "
-            "127.0.0.1:7441"
-        )
-    result = [part.strip() for part in addresses.split(",") if part.strip()]
-    for address in result:
-        host, _, port = address.rpartition(":")
-        if not host or not port.isdigit() or not 0 < int(port) < 65536:
-            raise ValueError(f"not an address of the form host:port: {address!r}")
-    if not result:
-        raise ValueError("no address given")
-    return result
-
-
-def split_location(addresses: str) -> tuple[list[str], str]:
-    """Split `host:port,host:port/NAME` into the addresses and the database name, which is "" if there is none."""
-    nodes, name = split_database(addresses)
-    return split_addresses(nodes), name
 
 
 class StatusClient:
@@ -252,7 +217,7 @@ class ClusterPoller:
 
     def __init__(self, addresses: str | None) -> None:
         given = DEFAULT_ADDRESSES if addresses is None else addresses.strip()
-        self._directory = given if given.startswith(f"{EMBEDDED}:") else ""
+        self._directory = given if is_embedded(given) else ""
         self._given, self.database = ([], "") if self._directory else split_location(given)
         self._addresses_are_explicit = addresses is not None
         self._client = StatusClient(self._given, False if self._directory else None, self.database)

@@ -8,12 +8,13 @@ from urllib.parse import parse_qsl
 
 import typer
 from raftstorage.ops.output.terminal import DeferredOption, echo
+from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME, URI_SCHEMES
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
+from raftstorage.proto.util.text import parse_boolean
 from typer.core import TyperCommand, TyperGroup
 
 URI_VARIABLE = "RAFTSTORAGE_URI"
-_CLUSTER_SCHEME, _EMBEDDED_SCHEME = "raftstorage://", "raftstorage+embedded://"
 _FORMS = "host:port,...[/NAME], a raftstorage:// URI, or embedded:DIR"
 
 
@@ -82,10 +83,8 @@ def _announce(database: str) -> None:
 
 def _check_uri_restrictions(database: str, *, is_pack: bool) -> None:
     """Raise BadParameter if the URI forbids what a command that changes data would do."""
-    from raftstorage.client.config.options import parse_boolean
-
     location, _, query = database.strip().partition("?")
-    if not location.startswith((_CLUSTER_SCHEME, _EMBEDDED_SCHEME)):
+    if not location.startswith(URI_SCHEMES):
         return
     options = dict(parse_qsl(query))
     try:
@@ -127,16 +126,16 @@ def apply_uri(database: str) -> str:
     apply to a command. Raises BadParameter if the URI has an unknown parameter.
     """
     location, _, query = database.strip().partition("?")
-    if query and location.startswith((_CLUSTER_SCHEME, _EMBEDDED_SCHEME)):
+    if query and location.startswith(URI_SCHEMES):
         _check_parameter_names(query)
     options = dict(parse_qsl(query))
     storage = options.get("storage", "")
-    if location.startswith(_EMBEDDED_SCHEME):
-        directory = f"embedded:{location.removeprefix(_EMBEDDED_SCHEME)}"
+    if location.startswith(EMBEDDED_SCHEME):
+        directory = f"embedded:{location.removeprefix(EMBEDDED_SCHEME)}"
         return directory if is_default_name(storage) else _EmbeddedStorageUri(directory, storage)
-    if not location.startswith(_CLUSTER_SCHEME):
+    if not location.startswith(CLUSTER_SCHEME):
         return database
-    addresses = location.removeprefix(_CLUSTER_SCHEME).removesuffix("/")
+    addresses = location.removeprefix(CLUSTER_SCHEME).removesuffix("/")
     for option, variable in (("tls", TLS_VARIABLE), ("token_file", TOKEN_VARIABLE)):
         if option in options:  # --tls is applied later, and takes precedence
             os.environ[variable] = options[option]

@@ -14,7 +14,6 @@ from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
 from raftstorage.ops.backups.restore import build_directory, restore_into
@@ -23,8 +22,10 @@ from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import echo
-from raftstorage.proto.databases import DEFAULT_DATABASE, join_database
+from raftstorage.proto.addresses import join_database
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX
+from raftstorage.proto.util.text import format_size
 
 #: How long the temporary node may take to flush its data when it stops.
 STOP_TIMEOUT_SECONDS = 600.0

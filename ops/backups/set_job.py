@@ -38,8 +38,9 @@ from raftstorage.ops.backups.writer import Progress, claim_location
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.supervision import report_progress
+from raftstorage.proto.addresses import join_database
 from raftstorage.proto.admin_pb2 import DatabaseStatus
-from raftstorage.proto.databases import is_default_name, join_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, timestamp_tid
 from transaction.interfaces import TransientError
 

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
 from raftstorage.ops.backups.job import record_test_restore
@@ -21,7 +20,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.tids import Z64, format_tid_time
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 
 
 def open_archive(location: str, exit_code: int = 2) -> Archive:

@@ -13,7 +13,7 @@ from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.databases import join_database, split_database
+from raftstorage.proto.addresses import is_embedded, join_database, split_database
 
 #: Maximum length of a subscriber name.
 MAX_NAME_CHARACTERS = 100
@@ -53,7 +53,7 @@ def list_subscribers(addresses: str, timeout: float) -> list[Subscriber]:
     """Return the subscribers of a database. Without a database name, those of the named databases follow."""
     with open_cluster(addresses, "unsubscribe", timeout) as cluster:
         found = [Subscriber(addresses, each.name) for each in list_subscriptions(cluster)]
-    if not addresses.startswith("embedded:") and not split_database(addresses)[1]:
+    if not is_embedded(addresses) and not split_database(addresses)[1]:
         with suppress(CatalogRefused):  # older nodes have one database
             named = [each for each in Catalog(addresses, timeout=timeout).list().databases if each.number]
             found += [

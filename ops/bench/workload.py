@@ -23,6 +23,7 @@ import transaction
 from raftstorage.ops.bench.postgresql import open_relstorage
 from raftstorage.ops.bench_objects import Thing
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.addresses import split_address
 
 MEGABYTE = 1 << 20
 BLOB_BYTES = 8 * MEGABYTE
@@ -142,8 +143,7 @@ def open_database(target: Target, blob_dir: str | None = None) -> Iterator[Any]:
     if target.kind == "zeo":
         from ZEO.ClientStorage import ClientStorage as ZeoStorage
 
-        host, _, port = target.address.rpartition(":")
-        storage = ZeoStorage((host, int(port)), wait=True, wait_timeout=30, blob_dir=blob_dir)
+        storage = ZeoStorage(split_address(target.address), wait=True, wait_timeout=30, blob_dir=blob_dir)
     elif target.kind == "relstorage":
         storage = open_relstorage(target.address, blob_dir)
     else:

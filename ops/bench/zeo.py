@@ -14,6 +14,7 @@ from pathlib import Path
 from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.local import free_ports
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.addresses import split_address
 
 _ZEO_CONFIG = """\
 <zeo>
@@ -63,11 +64,10 @@ def zeo_server(base: Path) -> Iterator[str]:
 
 
 def _wait_listening(address: str, process: subprocess.Popen[bytes], timeout: float = 30.0) -> None:
-    host, _, port = address.rpartition(":")
     deadline = time.monotonic() + timeout
     while True:
         try:
-            socket.create_connection((host, int(port)), 1.0).close()
+            socket.create_connection(split_address(address), 1.0).close()
             return
         except OSError as error:
             if process.poll() is not None or time.monotonic() > deadline:

@@ -25,7 +25,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error, report_pass
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.addresses import join_database
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time
 
 

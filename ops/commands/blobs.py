@@ -8,8 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.node.diagnostics.overview import format_size
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, duration_option
@@ -18,10 +17,11 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_pass, report_progress
-from raftstorage.proto.databases import is_default_name, join_database, split_database
+from raftstorage.proto.addresses import join_database, split_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
-from raftstorage.proto.util.text import format_count, parse_size
+from raftstorage.proto.util.text import format_count, format_size, parse_size
 
 if TYPE_CHECKING:
     from raftstorage.client.backup.manifest import Archive

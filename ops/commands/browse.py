@@ -6,13 +6,14 @@ from typing import Annotated
 
 import typer
 from raftstorage.node.diagnostics.databases import summarize_databases
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, STATUS_TIMEOUT_SECONDS, query_cluster, split_location
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
+from raftstorage.ops.admin.status import STATUS_TIMEOUT_SECONDS, query_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import apply_uri, database_uri_option
 from raftstorage.ops.arguments.options import ClusterTimeout
 from raftstorage.ops.output.errors import require_browse
 from raftstorage.ops.output.terminal import cli_command, echo
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.addresses import join_database
 
 
 @cli_command

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import typer
-from raftstorage.node.diagnostics.overview import format_duration
 from raftstorage.node.diagnostics.status import SHORT_ID_LENGTH, NodeStatus, describe_client, describe_object
 from raftstorage.ops.admin.status import ClusterPoller, hold_as_json, scalar_fields
 from raftstorage.ops.arguments.database import DatabaseGroup, database_option
@@ -16,7 +15,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import is_default_name
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_duration
 
 clients_app = typer.Typer(
     cls=DatabaseGroup,

@@ -10,15 +10,13 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.gc_marker import is_or_was_marked
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.diagnostics.status import leader_of
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin.status import (
-    DEFAULT_ADDRESSES,
     STATUS_TIMEOUT_SECONDS,
     database_as_json,
     print_database_table,
     query_cluster,
-    split_location,
 )
 from raftstorage.ops.arguments.database import DatabaseCommand, database_option
 from raftstorage.ops.arguments.options import JsonOption, LeaderTimeout, NodeTimeout
@@ -26,8 +24,9 @@ from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result, prompt
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name, join_database, split_database
-from raftstorage.proto.util.text import format_count, parse_size
+from raftstorage.proto.addresses import join_database, split_database
+from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name
+from raftstorage.proto.util.text import format_count, format_size, parse_size
 from rich.console import Console
 
 DISCONNECT_POLL_SECONDS = 0.05

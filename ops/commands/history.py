@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.client.cluster.times import resolve_point
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.options import (
     ChangedDatabaseOption,
     ClusterTimeout,

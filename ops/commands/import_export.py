@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.cluster.times import resolve_point
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import typer
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_addresses, split_location
 from raftstorage.ops.admin import members
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, split_addresses, split_location
 from raftstorage.ops.arguments.database import DatabaseCommand
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, DatabaseOption, JsonOption, timeout_option
 from raftstorage.ops.output.terminal import cli_command, print_json

@@ -7,7 +7,7 @@ import traceback
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
 from raftstorage.ops.connect.storages import open_objects

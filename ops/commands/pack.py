@@ -11,9 +11,9 @@ import typer
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.errors import RequestRefused
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin import pack as pack_module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.options import (
     AllOption,
     ChangedDatabaseOption,
@@ -26,7 +26,8 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.ops.supervision import limit_time
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import DEFAULT_DATABASE, split_database
+from raftstorage.proto.addresses import split_database
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import TIME_FORMAT_HELP
 from rich.console import Console
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster import Cluster
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
 from raftstorage.ops.backups.in_place import require_operator, restore_in_place
 from raftstorage.ops.backups.in_place_plan import RestorePlan
@@ -20,7 +19,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import echo, print_result, prompt
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import format_tid_time
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 
 #: The preview lists the classes with the most changed objects, up to this number.
 MAX_LISTED_CLASSES = 10

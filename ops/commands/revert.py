@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.client.cluster.times import resolve_time
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
 from raftstorage.ops.output.errors import CommandError

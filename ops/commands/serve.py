@@ -14,8 +14,9 @@ from raftstorage.ops.arguments.options import JsonOption
 from raftstorage.ops.connect.storages import normalize_site
 from raftstorage.ops.output.errors import CommandError, require_node
 from raftstorage.ops.output.terminal import cli_command
-from raftstorage.proto.databases import split_database
-from raftstorage.proto.settings.node_flags import node_command
+from raftstorage.proto.addresses import split_database
+from raftstorage.proto.settings.node_command import NodeCommand, node_command
+from raftstorage.proto.settings.node_flags import Group
 from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX, apply_settings, find_value
 from raftstorage.proto.sites import is_backup
 from typer.core import TyperCommand
@@ -25,14 +26,15 @@ DEFAULT_LISTEN_ADDRESS = "127.0.0.1:7441"
 serve_app = typer.Typer()
 
 
-class _ServeCommand(TyperCommand):
+class _ServeCommand(NodeCommand):
     """Lists the node's options, but leaves their parsing to the node."""
+
+    hidden_groups = (Group.TUNING, Group.PROGRAMS, Group.TESTS)
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self._own_params = self.params
         self.params = [*node_command().params, *self.params]
-        next(each for each in self.params if each.name == "ready").default = "text"
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         own = copy.copy(self)
@@ -47,10 +49,11 @@ def serve(context: typer.Context) -> None:
 
     The directory may also be one that an application has opened as embedded:DIR. With --join HOST:PORT,... the
     node joins a running cluster. With --standby it waits until `member add` admits it. Without --listen or
-    --member, it listens on 127.0.0.1:7441. `python -m raftstorage.node --help` lists the exit statuses.
+    --member, it listens on 127.0.0.1:7441. `python -m raftstorage.node --help` also lists the exit statuses, and
+    the options for tuning and for programs.
     """
     require_node("raftstorage serve")
-    args = apply_settings(context.command.params, context.args, os.environ)
+    args = apply_settings(context.args, os.environ)
     if site := find_value("--follow", args):
         site = normalize_site(site)
         if "--follow-all" in args and not is_backup(site) and (name := split_database(site)[1]):

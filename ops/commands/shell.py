@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, timeout_option
 from raftstorage.ops.connect.storages import open_objects

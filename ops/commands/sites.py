@@ -17,8 +17,8 @@ from raftstorage.client import ClusterError
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.filling import FillState, read_fill_state
 from raftstorage.client.errors import ClientDisconnected
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import require_whole_cluster
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import (
@@ -33,7 +33,8 @@ from raftstorage.ops.connect.storages import ClusterConnections, check_addresses
 from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_progress
-from raftstorage.proto.databases import is_default_name, split_database
+from raftstorage.proto.addresses import split_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.storage_pb2 import Stand, Standing

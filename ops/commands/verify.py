@@ -7,15 +7,15 @@ from functools import partial
 from typing import Annotated
 
 import typer
-from raftstorage.node.diagnostics.overview import format_size
+from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin import verify as module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
-from raftstorage.ops.admin.status import DEFAULT_ADDRESSES, EMBEDDED, split_location
 from raftstorage.ops.arguments.options import AllOption, DatabaseOption, JsonOption, timeout_option
 from raftstorage.ops.output.progress import TerminalProgress
 from raftstorage.ops.output.terminal import cli_command
+from raftstorage.proto.addresses import is_embedded
 from raftstorage.proto.tids import parse_tid
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 from rich.progress import MofNCompleteColumn, TaskID, TimeRemainingColumn
 
 #: The text output lists at most this many problems per node; `--json` has all of them.
@@ -47,7 +47,7 @@ def verify(
     parsed_tid = parse_tid(tid) if tid else None
 
     def verify_database(location: str) -> Outcome:
-        if location.strip().startswith(f"{EMBEDDED}:"):
+        if is_embedded(location):
             check = partial(module.verify_directory, location)
         else:
             nodes, name = split_location(location)

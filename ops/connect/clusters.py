@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from raftstorage.client.cluster.cluster import Cluster
-from raftstorage.client.cluster.embedded.node import SCHEME, embedded_directory
+from raftstorage.client.cluster.embedded.node import embedded_directory
 from raftstorage.client.errors import DirectoryInUse
-from raftstorage.proto.transport.channels import SOCKET_NAME, UNIX_PREFIX
+from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX
+from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.transport.sockets import short_path
 from raftstorage.proto.transport.tls import client_access
 
@@ -49,7 +50,7 @@ def open_cluster(
     """
 
     def opened(where: str) -> Cluster:
-        access = None if where.strip().startswith((SCHEME, UNIX_PREFIX)) else client_access()
+        access = None if where.strip().startswith((EMBEDDED_PREFIX, UNIX_PREFIX)) else client_access()
         cluster = Cluster(
             where, name=name, database=database, read_only=read_only, wait_timeout=wait_timeout, access=access
         )

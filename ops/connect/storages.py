@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftstorage.ops.output.errors import require_zodb
 from raftstorage.ops.output.terminal import echo
-from raftstorage.proto.databases import join_database, split_database
+from raftstorage.proto.addresses import CLUSTER_SCHEME, is_embedded, join_database, parse_location, split_database
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
 from raftstorage.proto.transport.tls import client_access
 
@@ -21,14 +21,10 @@ if TYPE_CHECKING:
     from raftstorage.client import ClientStorage, Database
     from raftstorage.client.cluster import Cluster
 
-_URI_PREFIX = "raftstorage://"
-
 
 def check_addresses(text: str) -> None:
     """Raise ValueError unless ClientStorage accepts `text`: host:port,.../NAME or embedded:DIR."""
-    from raftstorage.client.cluster.addresses import parse_location
-
-    if not text.startswith("embedded:"):
+    if not is_embedded(text):
         parse_location(text)
 
 
@@ -36,14 +32,14 @@ def require_existing(addresses: str) -> None:
     """Raise EmbeddedError if opening `addresses` for writing would create a database. For dry runs."""
     from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster
 
-    if addresses.startswith("embedded:"):
+    if is_embedded(addresses):
         with open_cluster(addresses, "dry run", CONNECT_TIMEOUT_SECONDS, read_only=True):
             pass
 
 
 def locate_siblings(addresses: str, names: Sequence[str] | None) -> list[str]:
     """Return the addresses of the databases `names` in the same cluster. Raises ValueError for embedded:DIR."""
-    if names and addresses.startswith("embedded:"):
+    if names and is_embedded(addresses):
         raise ValueError("--with needs a cluster, because embedded: opens only the default database")
     return [join_database(split_database(addresses)[0], name) for name in names or ()]
 
@@ -107,10 +103,10 @@ def normalize_site(site: str) -> str:
     `site` may also be a raftstorage:// URI, a bucket URL or a path. Raises ValueError or BackupError if it is
     invalid.
     """
-    if site.startswith(_URI_PREFIX):
+    if site.startswith(CLUSTER_SCHEME):
         if "?" in site:
             raise ValueError(f"invalid site {site}: give its addresses alone, without options")
-        site = site.removeprefix(_URI_PREFIX).removesuffix("/")
+        site = site.removeprefix(CLUSTER_SCHEME).removesuffix("/")
     elif (location := backup_location(site)) is not None:
         from raftstorage.client.backup.locations import open_store
 

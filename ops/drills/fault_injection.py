@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, ParamSpec
 
+from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport import dialing
 from raftstorage.proto.transport.dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress
 from raftstorage.proto.util import files
@@ -59,14 +60,14 @@ def with_full_disk(statvfs: Callable[P, os.statvfs_result], fault: Path) -> Call
 
 def proxy_dialer(proxy: str) -> Callable[..., Coroutine[Any, Any, tuple[socket.socket, SocketAddress] | None]]:
     """Return a replacement for `dial_first` that connects through the HTTP proxy at `proxy`."""
-    host, _, port = proxy.rpartition(":")
+    host, port = split_address(proxy)
 
     async def dial(address: SocketAddress) -> socket.socket:
         loop = asyncio.get_running_loop()
         dialled = socket.socket()
         try:
             dialled.setblocking(False)
-            await loop.sock_connect(dialled, (host, int(port)))
+            await loop.sock_connect(dialled, (host, port))
             await loop.sock_sendall(dialled, f"CONNECT {address[0]}:{address[1]} HTTP/1.1\r\n\r\n".encode())
             answer = b""
             while not answer.endswith(b"\r\n\r\n"):

@@ -20,6 +20,7 @@ from typing import IO, Any
 from urllib.parse import urlencode, urlsplit
 
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.addresses import join_address
 from raftstorage.proto.util.extras import missing_extra_message
 
 #: The directory in which Kubernetes mounts a pod's service account.
@@ -144,7 +145,7 @@ def from_pod(environment: Mapping[str, str], account: Path = SERVICE_ACCOUNT) ->
     host, port = (environment.get(f"KUBERNETES_SERVICE_{part}", "") for part in ("HOST", "PORT"))
     if not host or not (account / "token").is_file():
         raise CommandError("not running in a pod with a service account: use --kubeconfig", 2)
-    server = f"https://{f'[{host}]' if ':' in host else host}:{port or 443}"
+    server = f"https://{join_address(host, port or 443)}"
     authority = account / "ca.crt"
     context = _create_ssl_context(authority.read_bytes(), authority)
     return KubeApi(server, context, lambda: (account / "token").read_text().strip())

@@ -12,6 +12,8 @@ import contextlib
 import threading
 from collections.abc import Collection
 
+from raftstorage.proto.addresses import split_address
+
 _HOST = "127.0.0.1"
 _CHUNK_BYTES = 1 << 16
 _CONNECTED = b"HTTP/1.1 200 Connection established\r\n\r\n"
@@ -81,8 +83,8 @@ class Network:
         address = request.split(b" ", 2)[1].decode()
         other = self._names.get(address, name)  # addresses that are not nodes are always reachable
         await self._wait_until_connected(name, other)
-        host, _, port = address.rpartition(":")
-        far_reader, far_writer = await asyncio.open_connection(host, int(port))
+        host, port = split_address(address)
+        far_reader, far_writer = await asyncio.open_connection(host, port)
         writer.write(_CONNECTED)
         try:
             async with asyncio.TaskGroup() as both:

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Protocol
 
 import grpc
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.admin import pack
 from raftstorage.ops.drills.checker import analyse, longest_gap
 from raftstorage.ops.drills.local import LocalSite, describe_exit
@@ -42,7 +41,7 @@ from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as storage_pb
 from raftstorage.proto.tids import seconds_to_tid
 from raftstorage.proto.transport.channels import command_channel
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, format_size
 
 _COMMITS_AFTER_FAULT = 20  # commits that must be acknowledged between two faults
 #: Packs keep this much recent history, or one tenth of the run's duration if that is shorter.

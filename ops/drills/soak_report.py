@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.ops.drills.checker import Operation, Report, percentile
 from raftstorage.ops.drills.soak_metrics import (
     Point,
@@ -20,6 +19,7 @@ from raftstorage.ops.drills.soak_metrics import (
     evaluate_drift,
     second_half,
 )
+from raftstorage.proto.util.text import format_size
 from rich.console import Console
 from rich.table import Table
 

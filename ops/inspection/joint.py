@@ -10,13 +10,11 @@ from collections.abc import Collection, Iterable
 from itertools import takewhile
 
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.embedded.node import SCHEME
 from raftstorage.client.errors import ClusterError
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX, join_database
 from raftstorage.proto.tids import next_tid
-from raftstorage.proto.transport.channels import UNIX_PREFIX
 
 #: The number of transactions in one request, and the number that `latest_tids` returns at most.
 PAGE_SIZE, MAX_LATEST_TIDS = 100, 10_000
@@ -40,7 +38,7 @@ def describe_split_commits(changed: Collection[Cluster], tids: Iterable[bytes], 
     In `advice`, {name} stands for the name of that database.
     """
     cluster, ordered = next(iter(changed)), sorted(set(tids))
-    if not ordered or cluster.location.startswith((SCHEME, UNIX_PREFIX)):
+    if not ordered or cluster.location.startswith((EMBEDDED_PREFIX, UNIX_PREFIX)):
         return []
     own_ids, nodes = {each.cluster_id for each in changed}, ",".join(cluster.addresses)
     call = Call("read_barrier", pb.ReadBarrier(all_databases=True))

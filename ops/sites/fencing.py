@@ -16,7 +16,8 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.databases import is_default_name, join_database
+from raftstorage.proto.addresses import join_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.sites import is_backup
 
 #: The prefix of a fence id that identifies the successor cluster. Older releases use 16 random bytes as the id.

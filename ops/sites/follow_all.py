@@ -19,7 +19,8 @@ from raftstorage.ops.sites.replicator import (
     Connector,
     reserve_as_secondary,
 )
-from raftstorage.proto.databases import DEFAULT_DATABASE, join_database
+from raftstorage.proto.addresses import join_database
+from raftstorage.proto.databases import DEFAULT_DATABASE
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from raftstorage.client.errors import NoSuchDatabase
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.ops.connect.ancestry import read_position, timeline_ids
-from raftstorage.proto.databases import join_database
+from raftstorage.proto.addresses import join_database
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.channels import CommandAccess

@@ -22,7 +22,8 @@ from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
 from raftstorage.ops.sites.replicator import switch_source
-from raftstorage.proto.databases import DEFAULT_DATABASE, join_database, split_database
+from raftstorage.proto.addresses import join_database, split_database
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid
 from raftstorage.proto.transport.tls import client_access

@@ -7,15 +7,16 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
 from raftstorage.proto.stores.locations import parse_location
 from raftstorage.proto.util.encoding import EncodingError, decode_text
 from raftstorage.proto.util.paths import expand_path
-from raftstorage.proto.util.text import parse_duration, parse_size
+from raftstorage.proto.util.text import parse_boolean, parse_duration, parse_size
+
+from .node_flags import FLAGS, Flag, Group
 
 VARIABLE_PREFIX = "RAFTSTORAGE_NODE_"
 CONFIG_FLAG, CHECK_FLAG = "--config", "--check"
@@ -24,8 +25,14 @@ CONFIG_FLAG, CHECK_FLAG = "--config", "--check"
 _UNIT_PARSERS: dict[str, Callable[[str], float]] = {"-bytes": parse_size, "-seconds": parse_duration}
 #: Matches the variables that Kubernetes sets for a Service whose name starts with `raftstorage-node`.
 _SERVICE_VARIABLE = re.compile(r"_(SERVICE_HOST|PORT)(_|$)")
+#: The options that a file or a variable can set, by flag.
+_OPTIONS = {
+    flag.name: flag
+    for flag in FLAGS.values()
+    if flag.group is not Group.TESTS and flag.name not in (CONFIG_FLAG, CHECK_FLAG)
+}
 #: In a file, the values of these options are relative to the file's directory.
-_PATH_FLAGS = ("--dir", "--tls", "--tokens", "--follow-tls", "--backup-key-file")
+_PATH_FLAGS = [flag.name for flag in _OPTIONS.values() if flag.metavar == "PATH"]
 #: The mutually exclusive ways for an empty node to find its cluster, each with the options that may accompany it.
 _BOOTSTRAP_FLAGS = {
     "--member": {"--rejoin", "--ask"},
@@ -33,7 +40,6 @@ _BOOTSTRAP_FLAGS = {
     "--standby": set(),
     "--alone": set(),
 }
-_TRUE_WORDS, _FALSE_WORDS = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 
 
 class SettingsError(ValueError):
@@ -89,18 +95,15 @@ def _expand_unit(flag: str, text: str) -> str:
     return text
 
 
-def apply_settings(parameters: Iterable[Any], arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+def apply_settings(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return `arguments` without `--config`, preceded by flags for the options in the variables and the file.
 
-    `parameters` are the command's options. A flag overrides a variable, which overrides the file. An empty
-    variable counts as unset, and an unknown variable causes a warning on stderr. Raises SettingsError if the file
-    or a value is invalid.
+    A flag overrides a variable, which overrides the file. An empty variable counts as unset, and an unknown
+    variable causes a warning on stderr. Raises SettingsError if the file or a value is invalid.
     """
-    flag_only = (CONFIG_FLAG, CHECK_FLAG)
-    options = {each.opts[0]: each for each in parameters if not each.hidden and each.opts[0] not in flag_only}
     path = find_value(CONFIG_FLAG, arguments) or environ.get(variable_name(CONFIG_FLAG), "")
-    in_file = _read_file(_expand_flag_path(CONFIG_FLAG, path), options) if path else {}
-    in_variables = _read_variables(environ, options)
+    in_file = _read_file(_expand_flag_path(CONFIG_FLAG, path)) if path else {}
+    in_variables = _read_variables(environ)
     settings = _without_overridden(in_file, {flag for flag, words in in_variables.items() if words}) | in_variables
     settings = _without_overridden(settings, {word.partition("=")[0] for word in arguments})
     result = [*(word for words in settings.values() for word in words), *_read_flags(arguments)]
@@ -162,15 +165,15 @@ def _resolve_location(text: str, base: Path) -> str:
     return str((location if is_older else path).absolute())
 
 
-def _read_variables(environ: Mapping[str, str], options: Mapping[str, Any]) -> dict[str, list[str]]:
-    flags = {variable_name(flag): flag for flag in options}
+def _read_variables(environ: Mapping[str, str]) -> dict[str, list[str]]:
+    flags = {variable_name(flag): flag for flag in _OPTIONS}
     settings: dict[str, list[str]] = {}
     for name, text in environ.items():
         if not name.startswith(VARIABLE_PREFIX) or name == variable_name(CONFIG_FLAG) or not text.strip():
             continue
         if name in flags:
             try:
-                settings[flags[name]] = _to_flags(options[flags[name]], text, Path())
+                settings[flags[name]] = _to_flags(_OPTIONS[flags[name]], text, Path())
             except ValueError as error:
                 raise SettingsError(f"{name}: {error}") from None
         elif not _SERVICE_VARIABLE.search(name):
@@ -178,7 +181,7 @@ def _read_variables(environ: Mapping[str, str], options: Mapping[str, Any]) -> d
     return settings
 
 
-def _read_file(path: Path, options: Mapping[str, Any]) -> dict[str, list[str]]:
+def _read_file(path: Path) -> dict[str, list[str]]:
     text = _read_text(path)
     try:
         table = tomllib.loads(text)
@@ -192,11 +195,11 @@ def _read_file(path: Path, options: Mapping[str, Any]) -> dict[str, list[str]]:
     for key, value in table.items():
         flag = "--" + key.lower().replace("_", "-").removeprefix("--")
         try:
-            if flag not in options:
-                raise ValueError(_describe_unknown_key(flag, value, options))
+            if flag not in _OPTIONS:
+                raise ValueError(_describe_unknown_key(flag, value))
             if flag in settings:
                 raise ValueError("this option is already set with another spelling; remove one of the two")
-            settings[flag] = _to_flags(options[flag], value, path.parent)
+            settings[flag] = _to_flags(_OPTIONS[flag], value, path.parent)
         except ValueError as error:
             raise SettingsError(f"{_locate_key(path, text, key)}: {key}: {error}") from None
     return settings
@@ -220,23 +223,20 @@ def _locate_key(path: Path, text: str, key: str) -> str:
     return f"{path}, line {line}"
 
 
-def _describe_unknown_key(flag: str, value: object, options: Mapping[str, Any]) -> str:
-    if close := difflib.get_close_matches(flag[2:], [each[2:] for each in options], 1, 0.7):
+def _describe_unknown_key(flag: str, value: object) -> str:
+    if close := difflib.get_close_matches(flag[2:], [each[2:] for each in _OPTIONS], 1, 0.7):
         return f"unknown option; did you mean {close[0]}?"
     if isinstance(value, dict):
         return "the file has no sections; put all options at the top level"
     return "unknown option; --help lists the options"
 
 
-def _to_flags(option: Any, value: object, base: Path) -> list[str]:
+def _to_flags(option: Flag, value: object, base: Path) -> list[str]:
     """Return the flags that set `option` to `value`. Paths are relative to `base`. Raises ValueError."""
-    flag = option.opts[0]
-    if option.is_flag:
-        word = str(value).strip().lower()
-        if word not in _TRUE_WORDS + _FALSE_WORDS:
-            raise ValueError(f"expected true or false, not {value!r}")
-        return [flag] if word in _TRUE_WORDS else []
-    if option.multiple:
+    flag = option.name
+    if not option.metavar:
+        return [flag] if parse_boolean(str(value)) else []
+    if option.is_repeatable:
         items = value if isinstance(value, list) else [value]
         if not all(isinstance(item, str) for item in items):
             raise ValueError(f"expected a list of strings, not {value!r}")

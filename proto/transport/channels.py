@@ -24,6 +24,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 import grpc
 import grpc.aio
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import UNIX_PREFIX, partition_address
 from raftstorage.proto.util.text import sanitize_text
 from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
 
@@ -149,8 +150,6 @@ CONNECT_FAILED = "failed to connect to all addresses; last error: UNKNOWN"
 SESSION_METHOD, EXCHANGE_METHOD = "/raftstorage.v1.Storage/Session", "/raftstorage.v1.Peers/Exchange"
 #: The gRPC method of direct streams, and the metadata key that names their session (`Welcome.session`).
 CALLS_METHOD, SESSION_KEY = "/raftstorage.v1.Storage/Calls", "raftstorage-session"
-#: The prefix of an address that is the path of a Unix socket.
-UNIX_PREFIX = "unix:"
 #: The name of the Unix socket in an `embedded:` database's directory. It exists while the database is open.
 SOCKET_NAME = "socket"
 #: The maximum size of a gRPC message. It exceeds `--max-transaction-bytes`, because one log entry can hold an
@@ -230,7 +229,7 @@ async def _open_relayed_connection(
     route: Route, access: Access | None, max_message_bytes: int
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
     async with open_relay(route, access) as call:
-        tls = None if access is None else (access.context, access.files.server_name or _host(route.address))
+        tls = None if access is None else (access.context, _server_name(access, route.address))
         try:
             near, far = socket.socketpair()
         except OSError as error:
@@ -266,7 +265,7 @@ async def _find_candidates(address: str, dns_timeout: float) -> Callable[[], lis
 
     def candidates() -> list[SocketAddress]:
         hint = ip_hint(address)
-        return [*addresses, (hint, int(address.rpartition(":")[2]))] if hint else addresses
+        return [*addresses, (hint, int(partition_address(address)[1]))] if hint else addresses
 
     return candidates
 
@@ -277,7 +276,7 @@ async def _open_direct_connection(
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
     candidates = await _find_candidates(address, dns_timeout)
     access = await _negotiate_access(access, candidates())
-    tls = None if access is None else (access.context, access.files.server_name or _host(address))
+    tls = None if access is None else (access.context, _server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
         connection, ip_and_port = await connect(candidates, tls, max_message_bytes)
@@ -338,7 +337,7 @@ async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
     metadata = {TLS_FAILURE_KEY: reason.encode("ascii", "replace").decode()}
     with suppress(grpc.aio.AioRpcError, TlsError, OSError, TimeoutError):
         addresses = await _resolve_address(address, DNS_TIMEOUT_SECONDS)
-        tls = guest.context, access.files.server_name or _host(address)
+        tls = guest.context, _server_name(access, address)
         async with asyncio.timeout(TLS_REPORT_TIMEOUT_SECONDS):
             connection, ip_and_port = await connect(lambda: addresses, tls, MAX_MESSAGE_BYTES)
             try:
@@ -427,15 +426,16 @@ def rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) ->
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text, None)
 
 
-def _host(address: str) -> str:
-    return address.rpartition(":")[0].removeprefix("[").removesuffix("]")
+def _server_name(access: Access, address: str) -> str:
+    """Return the name that the server's certificate must have."""
+    return access.files.server_name or partition_address(address)[0]
 
 
 async def _resolve_address(address: str, dns_timeout: float) -> list[tuple[str, int]]:
     """Return the (IP address, port) pairs of `address`, or (path, 0) for a Unix socket."""
     if address.startswith(UNIX_PREFIX):
         return [(address.removeprefix(UNIX_PREFIX), 0)]
-    host, port = _host(address), address.rpartition(":")[2]
+    host, port = partition_address(address)
     numbers = _getaddrinfo(host, socket.AF_UNSPEC, socket.AI_NUMERICHOST)
     if isinstance(numbers, Exception):
         numbers = await _resolve_host(host, dns_timeout)

@@ -1,4 +1,4 @@
-"""Parsing of sizes, durations and percentages, and formatting of counts and untrusted text for display.
+"""Parsing of booleans, sizes, durations and percentages, and formatting of numbers and untrusted text for display.
 
 Command-line options, configuration keys and URIs all use these parsers, so they accept the same syntax.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import re
 
+#: The spellings of booleans that ZConfig (yes, on, true) and zodburi (1, t) accept.
+_TRUE_WORDS, _FALSE_WORDS = ("yes", "true", "on", "1", "t"), ("no", "false", "off", "0", "f")
 #: As in ZConfig, 1 KB has 1024 bytes.
 _SIZE_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _SIZE = re.compile(r"(.*?)\s*(?:([kmgt])i?b?|b)?", re.ASCII)
@@ -16,6 +18,14 @@ _DURATION_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]+)\s*", re.ASCII)
 
 #: The default length limit of `sanitize_text`.
 MAX_TEXT_CHARS = 100
+
+
+def parse_boolean(text: str) -> bool:
+    """Parse a boolean such as "yes" or "off". Raises ValueError if the text is not recognized."""
+    word = text.strip().lower()
+    if word not in _TRUE_WORDS + _FALSE_WORDS:
+        raise ValueError(f"not a valid boolean value: {text!r}; write yes or no, true or false, on or off, 1 or 0")
+    return word in _TRUE_WORDS
 
 
 def parse_size(text: str) -> int:
@@ -76,6 +86,24 @@ def parse_percent(text: str) -> int:
 def format_count(count: int, singular: str, plural: str = "") -> str:
     """Format a count with its noun, as in "1 blob" or "2,000 blobs". `plural` defaults to `singular` plus "s"."""
     return f"{count:,} {singular if count == 1 else plural or f'{singular}s'}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest suitable unit, such as "3 h"."""
+    for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:.0f} {unit}"
+    return f"{max(0.0, seconds):.0f} s"
+
+
+def format_size(count: int) -> str:
+    """Format a byte count with a binary unit, such as "1.5 MiB"."""
+    value = float(count)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
 
 
 def sanitize_text(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:

@@ -18,8 +18,9 @@ from typing import Any, Protocol
 from raftstorage.client.errors import DirectoryInUse, EmbeddedError
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX, is_embedded
 from raftstorage.proto.stores.locations import absolute_location
-from raftstorage.proto.transport.channels import SOCKET_NAME, UNIX_PREFIX
+from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.util.extras import MissingExtra, missing_extra_message
 from raftstorage.proto.util.futures import wait_shielded
 from raftstorage.proto.util.paths import expand_path
@@ -29,7 +30,6 @@ from .transport import Service
 
 log = logging.getLogger(__name__)
 
-SCHEME = "embedded:"
 #: The default for the `blob_store` of embedded databases.
 BLOB_STORE_VARIABLE = "RAFTSTORAGE_BLOB_STORE"
 #: Minimum delay before restarting an in-process node that has stopped itself, for example on a full disk.
@@ -53,9 +53,9 @@ def embedded_directory(addresses: str | Iterable[str]) -> Path | None:
 
     Raises ValueError if the directory is missing from the address, or is written as a URI or with shell syntax.
     """
-    if not isinstance(addresses, str) or not addresses.strip().startswith(SCHEME):
+    if not isinstance(addresses, str) or not is_embedded(addresses):
         return None
-    location = addresses.strip().removeprefix(SCHEME)
+    location = addresses.strip().removeprefix(EMBEDDED_PREFIX)
     path = re.sub(r"\?\w+=.*", "", location).removeprefix("//")
     if not path:
         raise ValueError("embedded: needs a directory, as in embedded:./data")
@@ -64,7 +64,7 @@ def embedded_directory(addresses: str | Iterable[str]) -> Path | None:
     if _URI.match(location) and not os.access(directory / "node.json", os.F_OK):
         root = "" if path.startswith("/") else f" (embedded:/{path.removeprefix('./')} for an absolute path)"
         raise ValueError(
-            f"{SCHEME}{location} is a path, not a URI: use embedded:{path}{root} and pass options as "
+            f"{EMBEDDED_PREFIX}{location} is a path, not a URI: use embedded:{path}{root} and pass options as "
             f"arguments, or use raftstorage+embedded://{path}?name=value"
         )
     return directory
@@ -120,7 +120,7 @@ class EmbeddedDirectory:
         *,
         exclusive: bool = False,
     ) -> None:
-        self.address = f"{SCHEME}{directory}"
+        self.address = f"{EMBEDDED_PREFIX}{directory}"
         if blob_store := str(limits.get("blob_store") or os.environ.get(BLOB_STORE_VARIABLE, "")):
             limits = {**limits, "blob_store": absolute_location(blob_store)}  # a daemon has another directory
         self._limits = limits

@@ -18,7 +18,6 @@ from raftstorage.node.engine.types import OperationInterrupted, PackedError
 from raftstorage.node.engine.verify import DatabaseScan
 from raftstorage.node.membership.join import CALL_TIMEOUT_SECONDS, identify
 from raftstorage.node.membership.members import MembershipManager, NoSuchMember
-from raftstorage.node.options import OptionError, split_address
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.peers.handshake import is_dialable
 from raftstorage.node.raft.membership import MembershipError
@@ -35,6 +34,7 @@ from raftstorage.node.service.writes.subscriptions import site_status, subscribe
 from raftstorage.node.versions import Versions, check_join_compatibility
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.addresses import split_address
 from raftstorage.proto.raft_pb2 import Starts
 from raftstorage.proto.util.text import sanitize_text
 
@@ -534,11 +534,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
 def _check_address(address: str) -> None:
     try:
-        port = split_address(address)[1]
-    except OptionError as error:
+        split_address(address)
+    except ValueError as error:
         raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from error
-    if port == 0:
-        raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, f"{address}: cannot connect to port 0")
     if not is_dialable(address):  # every peer would reject the node's handshake
         raise AdminError(
             grpc.StatusCode.INVALID_ARGUMENT, f"{address[:MAX_SHOWN_LENGTH]!r}... is not a valid host:port"

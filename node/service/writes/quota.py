@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from raftstorage.node.diagnostics.overview import format_size
 from raftstorage.node.engine.schema import metadata_bytes
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
@@ -19,6 +18,7 @@ from raftstorage.node.transactions.parts import TransactionParts
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import has_role
+from raftstorage.proto.util.text import format_size
 
 #: A commit without new blobs may exceed the quota by this percentage, or by MIN_MARGIN_BYTES if that is more.
 #: Deleting content takes a commit, and frees space only with the next pack. Other commits can use up the margin,

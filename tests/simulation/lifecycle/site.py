@@ -20,7 +20,8 @@ from raftstorage.node.service.admin.catalog import CatalogAdmin
 from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.versions import FEATURE_LEVEL
-from raftstorage.proto.databases import is_default_name, join_database
+from raftstorage.proto.addresses import join_database
+from raftstorage.proto.databases import is_default_name
 
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode

@@ -13,11 +13,11 @@ import pytest
 import transaction
 from raftstorage.client import AccessDenied, NoSuchDatabase, QuotaExceeded
 from raftstorage.client.cluster import Call, admin
-from raftstorage.client.cluster.addresses import FallbackName
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service.requests import REQUESTS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2, storage_pb2_grpc
+from raftstorage.proto.addresses import FallbackName
 from raftstorage.proto.auth import REQUEST_ROLES, RPC_ROLES, has_role, new_token
 from raftstorage.proto.tids import MAX_TID, Z64
 from raftstorage.proto.transport.channels import SESSION_KEY

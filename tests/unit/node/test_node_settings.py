@@ -5,12 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import typer.main
 from raftstorage.client.cluster.embedded.node import embedded_directory
 from raftstorage.node.main import build_options
 from raftstorage.node.options import NodeOptions
-from raftstorage.ops.cli import app
-from raftstorage.proto.settings.node_flags import node_command
+from raftstorage.proto.settings.node_command import node_command
 from raftstorage.proto.settings.node_settings import SettingsError, apply_settings
 
 CONFIG = """# Zürich
@@ -28,7 +26,7 @@ def parse(directory: Path, content: bytes, *flags: str, **variables: str) -> Nod
     path.write_bytes(content)
     command = node_command()
     environ = {f"RAFTSTORAGE_NODE_{name}": value for name, value in variables.items()}
-    argv = apply_settings(command.params, ["--config", str(path), *flags], environ)
+    argv = apply_settings(["--config", str(path), *flags], environ)
     return build_options(command.main(argv, standalone_mode=False))
 
 
@@ -61,7 +59,7 @@ def test_unknown_variables_cause_a_warning_unless_kubernetes_sets_them(
         (b"[server]", "line 8: server: the file has no sections"),
         (b"TICK_MS = 5", "line 8: TICK_MS: this option is already set"),
         (b"lease-ms = 1.5", "line 8: lease-ms: expected a whole number"),
-        (b"learner = 'maybe'", "line 8: learner: expected true or false"),
+        (b"learner = 'maybe'", "line 8: learner: not a valid boolean"),
         (b"zone =\xc2\xa0'a'", "line 8.*non-breaking spaces"),
         (b"zone = a", "not valid TOML.*line 8"),
         (b"zone = '\xfc'", "line 8: the byte 0xfc is not valid UTF-8"),
@@ -127,5 +125,4 @@ def test_a_location_is_relative_to_the_file(tmp_path: Path, monkeypatch, key, va
     for name in ("etc", "older"):
         Path(name).mkdir()
     Path("etc/node.toml").write_text(f'{key} = "{value}"')
-    parameters = typer.main.get_command(app).commands["serve"].params
-    assert apply_settings(parameters, ["--config=etc/node.toml"], {}) == [f"--{key}={expected.format(tmp_path)}"]
+    assert apply_settings(["--config=etc/node.toml"], {}) == [f"--{key}={expected.format(tmp_path)}"]

@@ -10,11 +10,11 @@ import pytest
 import raftstorage.client
 import ZODB
 from raftstorage.client import AccessDenied, ClientStorage, NoSuchDatabase
-from raftstorage.client.cluster.addresses import FallbackName
 from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import FallbackName
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS

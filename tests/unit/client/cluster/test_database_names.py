@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 from raftstorage.client import ClientStorage, NoSuchDatabase
-from raftstorage.client.cluster.addresses import FallbackName, parse_location
 from raftstorage.client.config.uri import resolve_cluster
+from raftstorage.proto.addresses import FallbackName, parse_location
 from raftstorage.proto.sites import is_backup
 
 if TYPE_CHECKING:

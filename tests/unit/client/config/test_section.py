@@ -16,12 +16,8 @@ import ZODB.config
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.config.options import OPTIONS
 from raftstorage.client.config.section import RaftStorageSection
-from raftstorage.node.options import (
-    DEFAULT_MAX_RECORD_BYTES,
-    DEFAULT_MAX_TRANSACTION_BYTES,
-    RECORD_BYTES_CEILING,
-    TRANSACTION_BYTES_CEILING,
-)
+from raftstorage.proto import MAX_RECORD_BYTES_DEFAULT, MAX_TRANSACTION_BYTES_DEFAULT
+from raftstorage.proto.settings.node_flags import RECORD_BYTES_CEILING, TRANSACTION_BYTES_CEILING
 from ZConfig.datatypes import SuffixMultiplier
 
 SUFFIXES = SuffixMultiplier({"mb": 1 << 20, "gb": 1 << 30})
@@ -269,8 +265,8 @@ def test_an_unreachable_cluster_raises_after_the_wait_timeout(nobody: str) -> No
 def test_the_documented_size_limits_match_the_code() -> None:
     text = " ".join((Path(raftstorage.client.__file__).parent / "component.xml").read_text().split())
     for key, default, maximum in (
-        ("max-record-bytes", DEFAULT_MAX_RECORD_BYTES, RECORD_BYTES_CEILING),
-        ("max-transaction-bytes", DEFAULT_MAX_TRANSACTION_BYTES, TRANSACTION_BYTES_CEILING),
+        ("max-record-bytes", MAX_RECORD_BYTES_DEFAULT, RECORD_BYTES_CEILING),
+        ("max-transaction-bytes", MAX_TRANSACTION_BYTES_DEFAULT, TRANSACTION_BYTES_CEILING),
     ):
         description = text.partition(f'<key name="{key}"')[2].partition("</description>")[0]
         sizes = [SUFFIXES(size) for size in re.findall(r"\d+[MG]B", description)]

@@ -25,7 +25,10 @@ from raftstorage.node.datadir.identity import (
     default_cluster_id,
 )
 from raftstorage.node.datadir.startup import open_durable_state
-from raftstorage.node.options import NodeOptions, OptionError, parse_members, split_address
+from raftstorage.node.options import NodeOptions, OptionError
+from raftstorage.proto.addresses import split_address
+from raftstorage.proto.settings.node_command import parse_members
+from raftstorage.proto.settings.node_settings import SettingsError
 
 MEMBERS = {1: "127.0.0.1:7441", 2: "127.0.0.1:7442"}
 CLUSTER = default_cluster_id(MEMBERS)
@@ -202,23 +205,23 @@ def test_the_default_cluster_id_depends_on_all_members_and_not_on_their_order() 
         ({"members": {1: "a:0"}}, "cannot be dialled"),
         ({"join": ("a:1",)}, "use only one of them"),
         ({"members": {}, "listen": "a:1", "join": ("a:0",)}, "cannot be dialled"),
-        ({"members": {}, "listen": "a:1", "join": ("a",)}, "HOST:PORT"),
+        ({"members": {}, "listen": "a:1", "join": ("a",)}, "host:port"),
         ({"standby": True}, "--standby"),
         ({"alone": True}, "--alone"),
         ({"members": {}, "listen": "a:1", "rejoin": True}, "--rejoin requires"),
         ({"learner": True}, "--learner"),
         ({"members": {}, "listen": "0.0.0.0:1"}, "--advertise"),
         ({"advertise": "a:0"}, "cannot be dialled"),
-        ({"log_keep_bytes": -1}, "--log-keep-bytes"),
+        ({"log_keep_bytes": -1}, "--log-keep-mib"),
         ({"log_keep_seconds": 0}, "--log-keep-seconds"),
-        ({"cache_bytes": 1}, "--cache-bytes"),
+        ({"cache_bytes": 1}, "--cache-mib"),
         ({"ask": ("a:1",)}, "--ask requires"),
         ({"ask": ("a:0",), "rejoin": True}, "cannot be dialled"),
-        ({"snapshot_bytes_per_second": 1}, "--snapshot-bytes-per-second"),
-        ({"listen": "7441"}, "HOST:PORT"),
-        ({"listen": "host:70000"}, "HOST:PORT"),
+        ({"snapshot_bytes_per_second": 1}, "--snapshot-mib-per-second"),
+        ({"listen": "7441"}, "host:port"),
+        ({"listen": "host:70000"}, "host:port"),
         ({"listen": "::1:7441"}, "brackets"),
-        ({"metrics": "nowhere"}, "HOST:PORT"),
+        ({"metrics": "nowhere"}, "host:port"),
         ({"cluster_id": "xyz"}, "hexadecimal"),
         ({"tick_ms": 0}, "--tick-ms 0"),
         ({"election_ticks": 2}, "--election-ticks 2"),
@@ -239,8 +242,8 @@ def test_invalid_options_are_rejected(changes: dict[str, Any], message: str) -> 
 def test_members_and_addresses() -> None:
     assert parse_members(["1=a:1", "2=[::1]:2"]) == {1: "a:1", 2: "[::1]:2"}
     assert split_address("[::1]:2") == ("::1", 2)
-    for bad in (["1"], ["one=a:1"], ["1=a"], ["1=a:1", "1=b:1"]):
-        with pytest.raises(OptionError):
+    for bad in (["1"], ["one=a:1"], ["1=a:1", "1=b:1"]):
+        with pytest.raises(SettingsError):
             parse_members(bad)
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftstorage.node.diagnostics.overview import COLUMNS, Event, Overview, build_overview, format_duration
+from raftstorage.node.diagnostics.overview import COLUMNS, Event, Overview, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.util.text import format_duration
 
 NOW = 1_800_000_000.0  # 2027-01-15 08:00:00
 

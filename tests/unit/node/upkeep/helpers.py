@@ -7,4 +7,4 @@ from raftstorage.proto.settings.node_flags import NodeFlags
 
 
 def upkeep(**flags):
-    return UpkeepOptions.from_flags(NodeFlags(Path("unused"), **flags))
+    return UpkeepOptions.from_flags(NodeFlags(0, Path("unused"), **flags))

@@ -11,13 +11,9 @@ import pytest
 from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
+from raftstorage.ops.addresses import split_addresses
 from raftstorage.ops.admin import status as status_module
-from raftstorage.ops.admin.status import (
-    as_json,
-    print_findings,
-    print_status_table,
-    split_addresses,
-)
+from raftstorage.ops.admin.status import as_json, print_findings, print_status_table
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid

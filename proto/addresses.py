@@ -1,10 +1,17 @@
-"""Parsing and validation of node addresses, and of the database name that may follow them."""
+"""The syntax of addresses, and of the database name that may follow them. Clients, nodes and commands share it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftstorage.proto.databases import check_name, is_default_name, split_database
+from raftstorage.proto.databases import check_name, is_default_name
+
+#: The prefix of an address that is the path of a Unix socket.
+UNIX_PREFIX = "unix:"
+#: The prefix of an address that is the directory of an embedded database.
+EMBEDDED_PREFIX = "embedded:"
+CLUSTER_SCHEME, EMBEDDED_SCHEME = "raftstorage://", "raftstorage+embedded://"
+URI_SCHEMES = (CLUSTER_SCHEME, EMBEDDED_SCHEME)
 
 #: "host:port,host:port", a `(host, port)` pair as in ZEO, or several addresses in either form.
 Addresses = str | tuple[str, int] | Iterable[str | tuple[str, int]]
@@ -20,23 +27,46 @@ class FallbackName(str):
     __slots__ = ()
 
 
+def is_embedded(address: str) -> bool:
+    """Return whether the address has the form embedded:DIR."""
+    return address.lstrip().startswith(EMBEDDED_PREFIX)
+
+
+def partition_address(address: str) -> tuple[str, str]:
+    """Return the host, without brackets, and the text of the port. Unlike `split_address`, this never raises."""
+    host, _, port = address.rpartition(":")
+    return (host[1:-1] if host.startswith("[") and host.endswith("]") else host), port
+
+
+def split_address(address: str, *, allow_any_port: bool = False) -> tuple[str, int]:
+    """Split "host:port" or "[ipv6]:port" into host and port. Raises ValueError for any other form.
+
+    Port 0 is valid only with `allow_any_port`. For a listener, it means any free port.
+    """
+    host, port = partition_address(address)
+    problem = f"not an address of the form host:port: {address!r}"
+    is_host = host and not any(c.isspace() or c in "/@,[]" for c in host)
+    if not (is_host and port.isascii() and port.isdigit() and int(port) < 65536):
+        raise ValueError(problem)
+    if ":" in host and not address.startswith("["):
+        raise ValueError(f"{problem}; put an IPv6 address in brackets")
+    if not (int(port) or allow_any_port):
+        raise ValueError(f"{problem}; port 0 cannot be dialled")
+    return host, int(port)
+
+
+def join_address(host: str, port: int | str) -> str:
+    """Return "host:port", with brackets around an IPv6 address."""
+    return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def parse_address(text: str) -> str:
     """Return the normalized form of a `host:port`, `[ipv6]:port` or `unix:/path` address.
 
     Raises ValueError if the text has any other form.
     """
     text = text.strip()
-    if text.startswith("unix:/"):
-        return text
-    host, separator, port = text.rpartition(":")
-    bare = host.removeprefix("[").removesuffix("]")
-    bracketed = host.startswith("[") and host.endswith("]")
-    valid = (
-        separator and bare and (":" in bare) == bracketed and not any(c.isspace() or c in "/@,[]" for c in bare)
-    )
-    if not valid or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
-        raise ValueError(f"not an address of the form host:port: {text!r}")
-    return f"{host}:{int(port)}"
+    return text if text.startswith(f"{UNIX_PREFIX}/") else join_address(*split_address(text))
 
 
 def list_addresses(addresses: Addresses) -> tuple[str, ...]:
@@ -53,7 +83,7 @@ def _format_address(address: object) -> str:
         case str():
             return address
         case (str(host), int(port)):
-            return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+            return join_address(host, port)
     raise ValueError(f'not an address: {address!r}. Use "host:port", or a pair of a host and an integer port')
 
 
@@ -67,6 +97,32 @@ def parse_addresses(addresses: str | Iterable[str]) -> tuple[str, ...]:
     if not found:
         raise ValueError("at least one address is needed")
     return tuple(found)
+
+
+def split_database(addresses: str) -> tuple[str, str]:
+    """Split "host:port,host:port/NAME" into the addresses and the database name, which is "" if there is none.
+
+    Any of the addresses may have the name. An `embedded:` directory, a `unix:` socket and a URI are returned
+    unchanged. Raises ValueError if the name is invalid, or if the addresses have different names.
+    """
+    if is_embedded(addresses) or "://" in addresses:
+        return addresses, ""
+    parts, names = [], set()
+    for part in addresses.split(","):
+        address, slash, name = part.partition("/")
+        if slash and not part.lstrip().startswith(f"{UNIX_PREFIX}/"):
+            names.add(check_name(name.strip()))
+            parts.append(address)
+        else:
+            parts.append(part)
+    if len(names) > 1:
+        raise ValueError(f"{addresses!r} names several databases: give one name, after the last address")
+    return ",".join(parts), next(iter(names), "")
+
+
+def join_database(addresses: str, name: str) -> str:
+    """Return the addresses followed by "/NAME", or the addresses alone for the default database."""
+    return addresses if is_default_name(name) else f"{addresses}/{name}"
 
 
 def parse_location(addresses: Addresses, database: str | None = None) -> tuple[tuple[str, ...], str]:
