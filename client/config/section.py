@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from ZODB.config import BaseConfig
 
+from ..options import parse_servers
 from .compat import translate_keys
-from .options import OPTIONS, open_storage, parse_servers
+from .options import OPTIONS, open_storage
 
 if TYPE_CHECKING:
     from ..storage import ClientStorage
@@ -30,12 +31,10 @@ class RaftStorageSection(BaseConfig):  # type: ignore[misc]
                 raise ValueError("`tls` and <ssl> both specify certificates: use only one of them")
             self.options["tls"] = config.ssl
         self._ignored = translate_keys({name: texts[-1] for name, texts in config.others.items()}, self.options)
-        if config.other_site is not None:
-            self.options["other_site"] = parse_servers([config.other_site])
         if bool(config.server) == bool(config.directory):
             raise ValueError("<raftstorage> requires exactly one of `server` and `directory`")
         self.addresses: str | tuple[str, ...] = (
-            f"embedded:{config.directory}" if config.directory else parse_servers(config.server)
+            f"embedded:{config.directory}" if config.directory else parse_servers(" ".join(config.server))
         )
         if "blob_dir" not in self.options and (
             "blob_cache_size" in self.options or self.options.get("shared_blob_dir")

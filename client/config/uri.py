@@ -15,8 +15,9 @@ from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.text import parse_boolean
 
+from ..options import parse_servers
 from .compat import is_compat_key, translate_keys
-from .options import OPTIONS, open_storage, parse_servers
+from .options import OPTIONS, open_storage
 
 if TYPE_CHECKING:
     from ..storage import ClientStorage
@@ -39,7 +40,7 @@ def resolve_cluster(uri: str, **defaults: Any) -> Resolved:
         ValueError: The URI or one of its options is invalid.
     """
     location, query = _split(uri, CLUSTER_SCHEME)
-    return _resolve(parse_servers([location.removesuffix("/")]), query, uri, defaults)
+    return _resolve(parse_servers(location.removesuffix("/")), query, uri, defaults)
 
 
 def resolve_embedded(uri: str, **defaults: Any) -> Resolved:

@@ -36,6 +36,7 @@ from raftstorage.client.storage.commit.reservations import current_task, holds_r
 from raftstorage.client.storage.read.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
 from transaction.interfaces import TransientError
 
+from ..options import validates_options
 from ..zodb import POSException
 from .change_feed import ChangeFeed
 from .connection import Connection, Root
@@ -317,6 +318,7 @@ class AsyncDatabase:
             `AsyncConnection.load` has not loaded raises NotLoaded.
     """
 
+    @validates_options
     def __init__(
         self,
         database: Database,

@@ -9,11 +9,9 @@ from functools import partial
 from typing import Any, Never
 
 from raftstorage.proto.addresses import CLUSTER_SCHEME, URI_SCHEMES
-from raftstorage.proto.util.text import parse_boolean
 
+from ..options import TEMPORARY_BLOB_DIR, convert_boolean, validate_options, validates_options
 from ..storage import ClientStorage
-from ..storage.blobs import TEMPORARY_BLOB_DIR
-from ..storage.option_validation import validate_options
 from .database import Database
 from .records.classes import ClassResolver, Renames
 
@@ -34,6 +32,7 @@ BUILTIN_OPEN_HINT = (
 BUILTIN_OPEN_OPTIONS = frozenset({"mode", "buffering", "encoding", "errors", "newline", "closefd", "opener"})
 
 
+@validates_options  # the storage validates `options`
 def open(  # noqa: A001
     place: Any,
     *python: Never,
@@ -81,7 +80,8 @@ def open(  # noqa: A001
     """
     if python or not BUILTIN_OPEN_OPTIONS.isdisjoint(options):
         raise TypeError(f"this `open` opens databases, not files. {BUILTIN_OPEN_HINT}")
-    validate_options(locals())  # the storage validates `options`
+    if strict is None:
+        strict = bool(convert_boolean(STRICT_VARIABLE, os.environ.get(STRICT_VARIABLE)))
     classes = ClassResolver(renamed, allowed)
     again = None
     if isinstance(place, str):
@@ -106,21 +106,13 @@ def open(  # noqa: A001
             pool_size=pool_size,
             database_name=database_name,
             databases={} if databases is None else databases,
-            strict=_is_strict_by_default() if strict is None else strict,
+            strict=strict,
             again=again,
         )
     except BaseException:
         if storage is not place:
             storage.close()
         raise
-
-
-def _is_strict_by_default() -> bool:
-    value = os.environ.get(STRICT_VARIABLE)
-    try:
-        return value is not None and parse_boolean(value)
-    except ValueError as error:
-        raise ValueError(f"{STRICT_VARIABLE}: {error}") from None
 
 
 def _with_defaults(options: dict[str, Any]) -> dict[str, Any]:
@@ -141,8 +133,7 @@ def open_storage(location: str, options: dict[str, Any]) -> Any:
             )
         if options:  # accepted so that tests can pass the same options as the application does for its cluster
             inspect.signature(ClientStorage).bind_partial(location, **options)
-            validate_options(options, all_ignored=True)
-            if options.get("read_only"):
+            if validate_options(options, all_ignored=True).get("read_only"):
                 raise ValueError(
                     f"cannot open {location!r} with read_only: a new in-memory database would stay empty"
                 )

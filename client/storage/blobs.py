@@ -26,8 +26,6 @@ from .errors import ClientDisconnected, PackedAway, zodb_errors
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
 
-#: The `blob_dir` that selects a temporary directory. It is compared by identity.
-TEMPORARY_BLOB_DIR = Path("<temporary>")
 #: The size limit of a temporary blob directory, which may be in memory.
 TEMPORARY_CACHE_BYTES = 1 << 30
 

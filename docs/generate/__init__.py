@@ -31,6 +31,7 @@ def render_page(name: str) -> str:
 
 
 def find_stale_pages(directory: Path = REFERENCE_DIRECTORY) -> dict[Path, str]:
-    """Return the correct text of each page in `directory` that is missing or out of date."""
+    """Return the correct text of each page in `directory`, and of the ZConfig schema, if it is out of date."""
     pages = {directory / name: render_page(name) for name in PAGES}
+    pages[client_options.SCHEMA] = client_options.render_schema()
     return {path: text for path, text in pages.items() if not path.exists() or path.read_text("utf-8") != text}

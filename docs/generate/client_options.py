@@ -1,8 +1,9 @@
-"""The client options reference, from the signatures, the URI parser and the ZConfig schema."""
+"""The client options reference, and the keys of the ZConfig schema, from the table of client options."""
 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator
 from typing import Any
 from xml.etree import ElementTree
@@ -17,8 +18,10 @@ A storage option can be an argument of `ClientStorage` or `raftstorage.client.op
 `raftstorage://` or `raftstorage+embedded://` URI, or a key of a `<raftstorage>` section in a ZConfig file.
 [Using ZODB and Zope](../guide/zodb.md) has examples.
 
-In URIs and ZConfig files, sizes accept the suffixes `KB`, `MB` and `GB`, durations accept forms such as `500ms`
-and `5m`, and booleans are `yes` or `no`. An empty cell means that the option is not available in that form."""
+In URIs and ZConfig files, sizes accept the suffixes `KB`, `MB` and `GB`, and durations accept forms such as
+`500ms` and `5m`. In every form, a boolean may be `yes`, `true`, `on` or `1`, or `no`, `false`, `off` or `0`. Other
+strings are refused. An empty cell means that the option is not available in that form."""
+SCHEMA = ROOT / "client" / "component.xml"
 
 
 def render() -> list[str]:
@@ -44,6 +47,16 @@ def render() -> list[str]:
         "After `%import raftstorage.client.ssl`, an `<ssl>` section with these keys can replace `tls`:",
         table(("Key", "Description"), ssl_rows),
     ]
+
+
+def render_schema() -> str:
+    """Return the ZConfig schema, with a key for each option between its two marker comments."""
+    keys = ""
+    for name, parse in OPTIONS.items():
+        datatype = "string" if parse is str else f"{parse.__module__}.{parse.__name__}"
+        keys += f'    <key name="{name.replace("_", "-")}" datatype="{datatype}"/>\n'
+    markers = r"(<!-- Generated .*?-->\n).*?(    <!-- End )"
+    return re.sub(markers, rf"\1{keys}\2", SCHEMA.read_text("utf-8"), flags=re.DOTALL)
 
 
 def _keyword_arguments(function: Any) -> Iterator[tuple[str, str, str]]:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import raftstorage.client
 import ZConfig
 import ZODB.blob
 import ZODB.config
@@ -18,9 +17,10 @@ from raftstorage.client.config.options import OPTIONS
 from raftstorage.client.config.section import RaftStorageSection
 from raftstorage.proto import MAX_RECORD_BYTES_DEFAULT, MAX_TRANSACTION_BYTES_DEFAULT
 from raftstorage.proto.settings.node_flags import RECORD_BYTES_CEILING, TRANSACTION_BYTES_CEILING
-from ZConfig.datatypes import SuffixMultiplier
+from raftstorage.proto.util.text import parse_size
 
-SUFFIXES = SuffixMultiplier({"mb": 1 << 20, "gb": 1 << 30})
+from docs.generate.markdown import parse_section
+
 IMPORT = "%import raftstorage.client\n"
 
 
@@ -263,13 +263,12 @@ def test_an_unreachable_cluster_raises_after_the_wait_timeout(nobody: str) -> No
 
 
 def test_the_documented_size_limits_match_the_code() -> None:
-    text = " ".join((Path(raftstorage.client.__file__).parent / "component.xml").read_text().split())
+    descriptions = parse_section(ClientStorage.__doc__, "Args")
     for key, default, maximum in (
-        ("max-record-bytes", MAX_RECORD_BYTES_DEFAULT, RECORD_BYTES_CEILING),
-        ("max-transaction-bytes", MAX_TRANSACTION_BYTES_DEFAULT, TRANSACTION_BYTES_CEILING),
+        ("max_record_bytes", MAX_RECORD_BYTES_DEFAULT, RECORD_BYTES_CEILING),
+        ("max_transaction_bytes", MAX_TRANSACTION_BYTES_DEFAULT, TRANSACTION_BYTES_CEILING),
     ):
-        description = text.partition(f'<key name="{key}"')[2].partition("</description>")[0]
-        sizes = [SUFFIXES(size) for size in re.findall(r"\d+[MG]B", description)]
+        sizes = [parse_size(size) for size in re.findall(r"\d+ [MG]iB", descriptions[key])]
         assert sizes == [default, maximum]
 
 

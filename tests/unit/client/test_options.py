@@ -7,7 +7,8 @@ import pytest
 import ZODB.config
 from raftstorage import client
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage import option_validation
+from raftstorage.client.options import DATABASE_OPTIONS, STORAGE_OPTIONS, InvalidOption
+from raftstorage.proto.util.text import parse_boolean
 
 INVALID = [
     *(
@@ -24,6 +25,7 @@ INVALID = [
     ("cache_path", False),
     ("blob_dir", b"blobs"),
     ("name", 5),
+    ("read_only", b"no"),
     ("registry", False),
     ("cache_objects", 1e6),
     ("cache_bytes", None),
@@ -36,7 +38,7 @@ UNUSUAL = [
     {"cache_objects": -1},
     {"cache_bytes": -1},
     {"pool_size": -1},
-    {"pack_gc": "no"},
+    {"pack_gc": 2},
     {"blob_cache_size": -1},
     {"commit_timeout": 0, "read_only": True},
 ]
@@ -45,7 +47,7 @@ UNUSUAL = [
 @pytest.mark.parametrize(("name", "value"), INVALID)
 def test_an_invalid_value_is_rejected_before_anything_is_created(name, value, tmp_path):
     options = {"blob_dir": tmp_path / "blobs", "blob_cache_size": 1000, name: value}
-    with pytest.raises(option_validation.InvalidOption, match=f"^{name} must be"):
+    with pytest.raises(InvalidOption, match=f"^{name} must be"):
         client.open(f"embedded:{tmp_path / 'db'}", **options)
     assert not list(tmp_path.iterdir())
 
@@ -61,7 +63,7 @@ def test_uris_and_configuration_files_are_validated(tmp_path):
 
 def test_an_unusual_value_works_and_gets_a_warning(tmp_path, caplog):
     def get_warnings():
-        return [record.getMessage() for record in caplog.records if record.name == option_validation.log.name]
+        return [record.getMessage() for record in caplog.records if record.name == InvalidOption.__module__]
 
     with client.open(f"embedded:{tmp_path}", cache_size=1e6, wait_timeout=math.inf) as db:
         db.run(lambda connection: connection.root().update(key="value"))
@@ -85,11 +87,13 @@ def test_an_infinite_timeout_does_not_overflow(shared_cluster):
     storage.close()
 
 
-def test_every_option_has_a_rule():
-    options = {
-        name
-        for function in (ClientStorage, client.open)
-        for name, parameter in inspect.signature(function).parameters.items()
-        if parameter.kind is parameter.KEYWORD_ONLY
-    }
-    assert options - {"token"} == option_validation._RULES.keys()
+@pytest.mark.parametrize(
+    ("function", "table"), [(ClientStorage, STORAGE_OPTIONS), (client.open, DATABASE_OPTIONS)]
+)
+def test_the_signature_matches_the_table(function, table):
+    parameters = inspect.signature(function).parameters.values()
+    options = [each for each in parameters if each.kind is each.KEYWORD_ONLY]
+    assert [each.name for each in options] == list(table)
+    for each in options:
+        assert table[each.name].is_valid(each.default), each.name
+        assert each.annotation.startswith("bool") == (table[each.name].parse is parse_boolean), each.name
