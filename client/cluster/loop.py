@@ -41,6 +41,8 @@ C = TypeVar("C", contravariant=True)
 SHUTDOWN_TIMEOUT_SECONDS = 5.0
 #: How often a waiting greenlet polls for its result.
 GREENLET_POLL_SECONDS = 0.1
+#: How often the loop polls its sockets once the process has begun to exit.
+EXIT_POLL_SECONDS = 0.001
 
 _lock = threading.RLock()  # reentrant: a signal handler may close a storage while its thread closes another
 _pid = os.getpid()
@@ -303,6 +305,20 @@ def _reset_after_fork() -> None:
 def _at_exit() -> None:
     global _exiting
     _exiting = True
+    if _pid == os.getpid() and (runner := _runners.get(False)):
+        runner.loop.call_soon_threadsafe(_idle_in_python, runner.loop)
+
+
+def _idle_in_python(loop: asyncio.AbstractEventLoop) -> None:
+    """Keep the loop working for later exit handlers, but make it spend its idle time in a wait of Python's.
+
+    Python ends a daemon thread that returns from such a wait during finalization. A thread that waits in uvloop
+    instead crashes the process if it wakes after finalization.
+    """
+    lock = native_lock()
+    lock.acquire()
+    lock.acquire(timeout=EXIT_POLL_SECONDS)
+    loop.call_soon(_idle_in_python, loop)
 
 
 atexit.register(_at_exit)

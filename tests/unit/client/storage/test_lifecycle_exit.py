@@ -88,6 +88,23 @@ def test_process_exits_however_it_closes_the_database(cluster: FakeCluster) -> N
     assert not [errors for _, errors, _ in ends.values() if "Exception ignored" in errors]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="registers an exit handler with glibc")
+def test_a_timer_that_expires_after_finalization_does_not_crash_the_process() -> None:
+    script = """
+import ctypes
+from raftstorage.client.cluster.loop import LoopRef, await_in_loop, shared_loop
+
+async def start_timer():
+    shared_loop().call_later(1.0, int)
+
+ref, libc = LoopRef(), ctypes.CDLL(None)
+await_in_loop(start_timer())
+libc.usleep(100_000)  # lets the loop become idle
+libc.__cxa_atexit(libc.usleep, ctypes.c_void_p(1_500_000), None)  # a slow destructor of a native library
+"""
+    assert subprocess.run([sys.executable, "-c", script], timeout=100).returncode == 0
+
+
 @pytest.mark.parametrize("close", ["shop.db.close()", ""], ids=["closed", "left open"])
 def test_subinterpreter_can_be_destroyed(cluster: FakeCluster, close: str) -> None:
     done = subprocess.run(
