@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 FORMAT = "3"
 _LOCK_TIMEOUT_SECONDS = 5.0
 _SQLITE_HEADER = b"SQLite format 3\0"
+#: SQLite's application id, and its offset in the header. It identifies a cache file whose tables are unreadable.
+_APPLICATION_ID, _APPLICATION_ID_OFFSET = b"RSrc", 68
 _SCHEMA = """
     DROP TABLE IF EXISTS meta;
     DROP TABLE IF EXISTS record;
@@ -172,6 +174,8 @@ class CacheFile:
             None,
         )  # if this save fails, the next one writes everything
         with closing(self._connect()) as database:
+            if database.execute("PRAGMA application_id").fetchone() == (0,):
+                database.execute(f"PRAGMA application_id = {int.from_bytes(_APPLICATION_ID)}")
             database.execute("PRAGMA journal_mode = WAL")
             # With synchronous = OFF, a power failure could leave a mix of old and new pages. On macOS the same can
             # happen without fullfsync.
@@ -206,22 +210,25 @@ def _is_foreign(path: Path) -> bool:
                 while data and not data.strip(b"\0"):  # a power failure can leave only zeros
                     data = file.read(1 << 20)
                 return bool(data)
+            file.seek(_APPLICATION_ID_OFFSET)
+            if file.read(len(_APPLICATION_ID)) == _APPLICATION_ID:
+                return False
         # An immutable database is read without locks, and its journal stays untouched. The tables of a new
         # database may be only in that journal.
         tables = _list_tables(f"{path.as_uri()}?immutable=1") or _list_tables(path.as_uri())
     except FileNotFoundError:
         return False
-    except (OSError, sqlite3.OperationalError):  # the file is unreadable, or another program has locked it
+    except (OSError, sqlite3.Error):  # the file is unreadable or corrupt, or another program has locked it
         return True
-    except sqlite3.Error:  # `load` reports the corruption
-        return False
-    return tables not in (set(), {"meta", "record"})
+    # Older releases set no application id.
+    return bool(tables) and not (tables.keys() == {"meta", "record"} and "serial BLOB" in tables["record"])
 
 
-def _list_tables(uri: str) -> set[str]:
+def _list_tables(uri: str) -> dict[str, str]:
+    """Return the definition of each table, by name."""
     with closing(sqlite3.connect(uri, uri=True, timeout=0)) as database:
         database.execute("PRAGMA locking_mode = EXCLUSIVE")  # see `CacheFile._connect`
-        return {name for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
+        return dict(database.execute("SELECT name, sql FROM sqlite_master WHERE type = 'table'"))
 
 
 def _read_metadata(database: sqlite3.Connection) -> _Metadata:

@@ -443,7 +443,10 @@ def test_relative_path_survives_a_change_of_directory(tmp_path: Path, monkeypatc
     assert (tmp_path / "cache").exists()
 
 
-@pytest.mark.parametrize("kind", ["Data.fs", "disk image", "orders", "record", "orders in a journal"])
+@pytest.mark.parametrize(
+    "kind",
+    ["Data.fs", "disk image", "orders", "record", "meta and record", "orders in a journal", "orders, corrupt"],
+)
 def test_a_file_of_another_kind_is_left_alone(
     path: Path, kind: str, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
@@ -456,8 +459,20 @@ def test_a_file_of_another_kind_is_left_alone(
         database = sqlite3.connect(path, isolation_level=None)
         request.addfinalizer(database.close)
         database.execute(f"PRAGMA journal_mode = {'WAL' if 'journal' in kind else 'DELETE'}")
-        database.execute(f"CREATE TABLE {kind.split()[0]} (number)")
+        for table in {"meta", "record", "orders"} & {*kind.replace(",", "").split()}:
+            database.execute(f"CREATE TABLE {table} (number)")
+        if "corrupt" in kind:
+            path.write_bytes(path.read_bytes()[:100] + b"\xff" * 8092)
     before = path.read_bytes()
     assert CacheFile.open(path) is None
     assert "is not a cache file" in caplog.text
     assert path.read_bytes() == before
+
+
+def test_a_cache_with_unreadable_tables_is_replaced(file: CacheFile, path: Path) -> None:
+    file.save(filled(), "cluster")
+    path.with_name("corrupt").write_bytes(path.read_bytes()[:100] + b"\xff" * 8092)
+    other = CacheFile.open(path.with_name("corrupt"))
+    assert other is not None
+    assert other.save(filled(), "cluster")
+    other.close()
