@@ -13,11 +13,11 @@ from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 from raftstorage.client.backup.manifest import BLOBS, Archive, Manifest, SegmentInfo, blob_name
-from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Missing
 from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
-from raftstorage.ops.backups.prune_plan import Plan, plan_prune
-from raftstorage.ops.supervision import limit_time, report_error
+from raftstorage.ops.backups.prune_plan import Plan, Step, plan_prune
+from raftstorage.ops.supervision import limit_time, report_error, report_progress
 from raftstorage.proto.periods import time_to_tid
 from raftstorage.proto.settings.retention import Retention as Retention
 from raftstorage.proto.settings.retention import parse_retention as parse_retention
@@ -224,7 +224,8 @@ def _write(archive: Archive, plan: Plan) -> Iterator[SegmentInfo]:
 def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
     """Raise BackupError unless every retained point in time can be restored from the segments of `pruned`.
 
-    Segments are compared with their checksums, and blobs with their sizes.
+    Segments are compared with their checksums, and so are the blobs that the dropped points in time could do
+    without. Any other blob is compared only with its size: if it is corrupt, the dropped points are lost already.
     """
     if not pruned.can_restore(plan.required):
         raise BackupError("the result would lack a point in time that must be kept. Please report this bug")
@@ -238,10 +239,27 @@ def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
             file = next(files, File(name, -1, 0.0))
         if (file.name, file.size) != (name, size):
             raise Missing(f"{archive.store.name}/{name} is missing or truncated", file=name)
+    for step in (step for step in plan.steps if not step.is_thinned):
+        for digest in _list_new_blobs(archive, pruned, step):
+            for _ in archive.stream_blob(digest):
+                report_progress()
     # If the prune has taken longer than the grace period, another run may have deleted its unpublished segments.
     for part in set(pruned.parts) - set(plan.kept):
         if archive.store.stat(part.name) is None:
             raise BackupError(f"{archive.store.name}/{part.name} was deleted by another run")
+
+
+def _list_new_blobs(archive: Archive, pruned: Manifest, step: Step) -> Iterator[bytes]:
+    """Yield the digests of the blobs that a rewritten step has gained since the first point that it drops."""
+    first = step.slices[0].part
+    new = [part for part in pruned.parts if part.thinned and part.last == step.slices[-1].last][-1]
+    known = (digest for digest, _ in (archive.segment(first).blobs() if first.thinned else ()))
+    old: bytes | None = b""
+    for digest, _ in archive.segment(new).blobs():
+        while old is not None and old < digest:
+            old = next(known, None)
+        if old != digest:
+            yield digest
 
 
 def _max_bytes(plan: Plan) -> int:
@@ -254,6 +272,8 @@ def _is_out_of_space(error: BackupError) -> bool:
 
 def _prune_failed(archive: Archive, error: BackupError, plan: Plan | None = None) -> BackupError:
     advice = "A backup run repairs what it can, and `raftstorage backup verify` lists the rest. Then prune again"
+    if isinstance(error, Corrupt) and error.file.startswith(BLOBS):
+        advice = f"Move that file away, because a backup run does not read blobs. {advice}"
     if plan is not None and _is_out_of_space(error):
         steps = (step for step in plan.steps if not step.is_thinned)
         estimate = sum(estimate_thinned_bytes(archive, step.slices, step.point) for step in steps)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby, islice
@@ -37,11 +37,13 @@ class FileCheck:
     """One pass over a backup's files. A problem with one file does not stop the pass.
 
     Without a `cluster`, nothing is repaired, and every damaged file counts as lost. The methods raise Unavailable
-    if the store is unreachable, and BackupError if a replacement cannot be written.
+    if the store is unreachable, and BackupError if a replacement cannot be written. `suspects` are the names of
+    files that were found damaged before.
     """
 
-    def __init__(self, archive: Archive, cluster: Cluster | None = None) -> None:
+    def __init__(self, archive: Archive, cluster: Cluster | None = None, suspects: Collection[str] = ()) -> None:
         self._archive = archive
+        self._suspect_blobs = {name for name in suspects if name.startswith(BLOBS)}
         self._cluster = cluster
         #: Names of the files that are missing or corrupt, and that cannot be replaced.
         self.lost: list[str] = []
@@ -61,7 +63,8 @@ class FileCheck:
     def repair_all(self, *, reads_after: bytes = Z64) -> None:
         """Find the segments and blobs that are missing or corrupt, and rewrite them.
 
-        Blobs are compared only by their sizes. So are the segments that begin before the tid `reads_after`.
+        Blobs, except suspects, are compared only by their sizes. So are the segments that begin before the tid
+        `reads_after`.
         """
         self._archive.refresh()
         parts = self._archive.manifest.parts
@@ -89,6 +92,16 @@ class FileCheck:
         """Check one file directly, because a listing can be stale or incomplete."""
         found = self._archive.store.stat(name)
         return found is not None and found.size == size
+
+    def _has_blob(self, digest: bytes, size: int) -> bool:
+        if blob_name(digest) not in self._suspect_blobs:
+            return self._exists(blob_name(digest), size)
+        try:
+            for _ in self._archive.stream_blob(digest):
+                report_progress()
+        except DAMAGE_ERRORS:
+            return False
+        return True
 
     def _rewrite_segment(self, part: SegmentInfo) -> None:
         archive = self._archive
@@ -149,7 +162,7 @@ class FileCheck:
         sizes = dict(self._unlisted_blobs(failed))
         for part in filter(self._is_damaged, failed):
             self._rewrite_segment(part)
-        lost = {digest for digest, size in sizes.items() if not self._exists(blob_name(digest), size)}
+        lost = {digest for digest, size in sizes.items() if not self._has_blob(digest, size)}
         if not lost:
             return
         parts = [
@@ -168,7 +181,7 @@ class FileCheck:
                 self._rewrite_blobs(part, lost, tids)
         archive.store.flush()
         self.pending.clear()
-        lost = {each for each in lost if not self._exists(blob_name(each), sizes[each])}
+        lost = {each for each in lost if not self._has_blob(each, sizes[each])}
         self.lost += sorted(map(blob_name, lost))
         self._first_lost_blob = min((tid for each, tid in tids.items() if each in lost), default=MAX_TID)
 
@@ -188,7 +201,7 @@ class FileCheck:
         return [part for part in self._archive.manifest.parts if part.blobs and part.name not in self._skipped]
 
     def _unlisted_blobs(self, failed: list[SegmentInfo]) -> Iterator[tuple[bytes, int]]:
-        """Yield the digest and size of each referenced blob that the store does not list with that size.
+        """Yield the digest and size of each referenced blob that is a suspect, or not listed with that size.
 
         Segments whose blob index cannot be read are appended to `failed`.
         """
@@ -210,7 +223,7 @@ class FileCheck:
             name = blob_name(digest)
             while file is not None and file.name < name:
                 file = next(files, None)
-            if file is None or (file.name, file.size) != (name, size):
+            if file is None or (file.name, file.size) != (name, size) or name in self._suspect_blobs:
                 yield digest, size
 
     def _log_rewrite(self, name: str) -> None:

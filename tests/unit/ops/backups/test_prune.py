@@ -22,7 +22,7 @@ from raftstorage.client.backup.stores import BackupError, DirectoryStore, Refuse
 from raftstorage.ops.backups import compaction
 from raftstorage.ops.backups import prune as prune_module
 from raftstorage.ops.backups.cleanup import clean_up
-from raftstorage.ops.backups.job import open_backup_job
+from raftstorage.ops.backups.job import BackupJob, open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.backups.restore import restore_into
 from raftstorage.ops.backups.verify import verify
@@ -157,6 +157,21 @@ def test_a_missing_blob_stops_the_prune_only_if_a_retained_point_needs_it(site):
     latest.write_bytes(content)
     site.prune(Retention(days=3))
     assert verify(site.archive()) == []
+
+
+@pytest.mark.parametrize("was_pruned", [False, True])
+def test_a_changed_byte_in_a_blob_stops_the_prune_until_a_run_has_repaired_it(site, was_pruned):
+    if was_pruned:
+        site.prune(Retention(days=5))
+    blob = sorted(site.directory.glob("blobs/*/*"), key=lambda path: path.stat().st_mtime)[-4]
+    blob.write_bytes(b"x" + blob.read_bytes()[1:])
+    before = site.archive().manifest.ranges()
+    with pytest.raises(BackupError, match=f"{blob.name} is corrupt.*No point in time was dropped"):
+        site.prune(Retention(days=3))
+    BackupJob(site.archive(), site.db.storage.cluster, "ours", Retention(days=3)).run()
+    assert (site.archive().manifest.ranges(), verify(site.archive())) == (before, [])
+    site.prune(Retention(days=3))
+    assert site.archive().manifest.ranges() != before
 
 
 def test_a_full_disk_is_reported_with_the_space_that_is_needed(site):
