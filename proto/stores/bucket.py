@@ -210,7 +210,7 @@ class BucketStore:
         if self._has_conditional_put:
             self._put_if_absent(self._store, name, data)
         elif self._is_single_writer and not self.purpose.allows_single_writer:
-            raise self._no_conditional_put("AWS_CONDITIONAL_PUT=disabled is set, or the store ignored a condition")
+            raise self._no_conditional_put("AWS_CONDITIONAL_PUT=disabled is set")
         elif self.stat(name) is not None:
             raise self.purpose.exists(f"{self.name}/{name} already exists")
         elif self._is_single_writer:
@@ -234,15 +234,7 @@ class BucketStore:
                 raise
             log.debug("the next write repeats the probe for conditional PUT: %s", error)
         else:
-            self._is_single_writer = True
-            if not self.purpose.allows_single_writer:
-                raise self._no_conditional_put("it overwrote an existing object")
-            log.warning(
-                "%s ignores conditional PUT (If-None-Match), so concurrent runs can overwrite each other's "
-                "manifests. %s to silence this warning",
-                self.name,
-                _SINGLE_WRITER_ADVICE,
-            )
+            raise self._no_conditional_put("it overwrote an existing object")
 
     def _put_if_absent(self, store: Any, name: str, data: bytes) -> None:
         for attempt in range(MAX_CONFLICT_ATTEMPTS):
@@ -268,17 +260,13 @@ class BucketStore:
                 unsupported = _status(text) == HTTPStatus.NOT_IMPLEMENTED or "NotImplemented<" in text
                 if "checksum" in text.lower() or not (unsupported or "if-none-match" in text.lower()):
                     raise
-                if not self.purpose.allows_single_writer:
-                    raise self._no_conditional_put(_reason(text)) from error
-                raise self.purpose.error(
-                    f"cannot write to {self.name}: the store does not support conditional PUT (If-None-Match), "
-                    f"which keeps concurrent runs apart ({_reason(text)}). {_SINGLE_WRITER_ADVICE}"
-                ) from error
+                raise self._no_conditional_put(_reason(text)) from error
 
     def _no_conditional_put(self, reason: str) -> StoreError:
+        advice = _SINGLE_WRITER_ADVICE if self.purpose.allows_single_writer else "Use a store that supports it"
         return self.purpose.error(
             f"cannot use {self.name} as a {self.purpose.noun}: the store does not support conditional PUT "
-            f"(If-None-Match), which keeps two writers apart ({reason}). Use a store that supports it"
+            f"(If-None-Match), which keeps two writers apart ({reason}). {advice}"
         )
 
     def create_temporary_file(self) -> Path:

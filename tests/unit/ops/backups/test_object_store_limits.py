@@ -184,16 +184,17 @@ def test_store_that_rejects_conditional_put_needs_single_writer_mode(s3, bucket,
     assert store.read("manifest", 0, 10) == b"first"
 
 
-def test_store_that_ignores_conditional_put_causes_one_warning(s3, bucket, caplog):
+def test_store_that_ignores_conditional_put_needs_single_writer_mode(s3, bucket, monkeypatch):
     s3.choose_fault = lambda request: Fault(dropped_header="if-none-match")
     store = open_store(bucket)
-    store.create("manifest", b"first")
-    store.create("next", b"first")
-    for each in (store, open_store(bucket)):
-        with pytest.raises(Exists):
-            each.create("manifest", b"second")
-    assert store.read("manifest", 0, 10) == b"first"
-    assert caplog.text.count("ignores conditional PUT") == 1
+    for name in ("manifest", "next"):
+        with pytest.raises(BackupError, match=r"overwrote an existing object.*AWS_CONDITIONAL_PUT=disabled"):
+            store.create(name, b"first")
+    with pytest.raises(Exists):
+        store.create("manifest", b"second")
+    monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
+    open_store(bucket).create("last", b"first")
+    assert store.read("manifest", 0, 10) == store.read("last", 0, 10) == b"first"
 
 
 def test_size_hint_keeps_an_upload_within_the_part_limit(s3, bucket, monkeypatch):
