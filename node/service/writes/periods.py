@@ -174,7 +174,8 @@ class PeriodRecorder:
 
         A clock that jumps ahead leaves a gap of that size between two tids. Without such a gap, the clock has
         drifted or has always been wrong. The leader has seen no jump after the tid `watched_after`, so a later gap
-        is only a pause.
+        is only a pause. Any earlier gap may be the jump, so the first one counts. Only a majority that confirms
+        the time would have overruled such a clock at once, before a pause could follow.
         """
         if now < MIN_PLAUSIBLE_TIME:
             return check.last
@@ -184,12 +185,18 @@ class PeriodRecorder:
             return latest
         store = self._driver.engine.state.store
         tid, _ = next(store.scan("transactions", next_tid(watched_after)), (tid, b""))
+        start = Z64
         for _ in range(MAX_GAP_SEEKS):
             seconds = tid_to_seconds(tid) - error + 1
             first, _ = next(store.scan("transactions", timestamp_tid(seconds)), (tid, b""))
-            if first >= tid:
-                return min(latest, self._find_tid_before(seconds))
-            tid = first
+            if first < tid:
+                tid = first
+            elif (tid := self._find_tid_before(seconds)) == Z64:
+                return start
+            else:
+                start = min(latest, tid)
+                if check.report.is_confirmed:
+                    return start
         return Z64
 
     def _find_tid_before(self, now: float) -> bytes:

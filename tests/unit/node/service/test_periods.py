@@ -114,14 +114,16 @@ def test_a_clock_may_change_during_a_restart(error: int, hours: int, at_fault: b
     )
 
 
-def test_a_pause_is_not_taken_for_the_jump_of_a_clock_that_was_wrong_from_the_start() -> None:
+@pytest.mark.parametrize(("after_pause", "at_correction"), product([False, True], repeat=2))
+def test_a_pause_is_not_taken_for_a_jump_that_a_restart_has_hidden(after_pause: bool, at_correction: bool) -> None:
     node = MockNode()
     node.run(5)
     node.set_error(2 * HOUR, restarts=True)
     node.run(6)
     node.run(3, commits=False)
     node.run(1)
-    node.set_error(0)
+    node.set_error(2 * HOUR, restarts=after_pause)
+    node.set_error(0, restarts=at_correction)
     node.run(5)
     assert 5 < node.list_refused()[0] < 6
 
