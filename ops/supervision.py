@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from math import inf
 
 from raftstorage.proto.settings.upkeep import (
     ERROR_REPORT,
@@ -15,7 +14,6 @@ from raftstorage.proto.settings.upkeep import (
     REPORT_VARIABLE,
     TRUSTED_TIME_VARIABLE,
 )
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS
 from raftstorage.proto.util.text import sanitize_text
 
 #: Minimum time between two progress reports.
@@ -58,13 +56,7 @@ def limit_time(now: float) -> float:
     return now if trusted is None else min(now, float(trusted) + MAX_TIME_RATE * (time.monotonic() - _started_at))
 
 
-def find_time_limit() -> float:
-    """Return the trusted time if the supervising node did not trust the clock when it started this job, or 0."""
-    trusted = float(os.environ.get(TRUSTED_TIME_VARIABLE, inf))
-    return limit_time(time.time()) if trusted < _clock_at_start - MAX_CLOCK_SKEW_SECONDS else 0.0
-
-
-_started_at, _clock_at_start = time.monotonic(), time.time()
+_started_at = time.monotonic()
 _reporter = _Reporter()
 report_progress = _reporter.report_progress
 report_pass = _reporter.report_pass

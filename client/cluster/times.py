@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import Any
 
@@ -9,14 +10,32 @@ from raftstorage.client.routing.retry import Call
 from raftstorage.proto import HISTORY_LEVEL, PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.periods import Periods, decode_periods, encode_periods, merge_periods, time_to_tid
-from raftstorage.proto.tids import Z64, is_tid, next_tid, parse_point_in_time
+from raftstorage.proto.tids import (
+    MAX_CLOCK_SKEW_SECONDS,
+    Z64,
+    is_tid,
+    next_tid,
+    parse_point_in_time,
+    tid_to_seconds,
+    timestamp_tid,
+)
 
 from .cluster import Cluster
 
+log = logging.getLogger(__name__)
+
+
+def read_clock_evidence(cluster: Cluster) -> tuple[Periods, float]:
+    """Return the database's periods of wrong tids, and the trusted time if that lags the node's clock, or else 0.
+
+    This takes one small read, and needs no leader.
+    """
+    reply = cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size
+    return decode_periods(reply.wrong_periods), reply.trusted_time
+
 
 def read_periods(cluster: Cluster) -> Periods:
-    """Return the database's periods of wrong tids. This takes one small read, and needs no leader."""
-    return decode_periods(cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size.wrong_periods)
+    return read_clock_evidence(cluster)[0]
 
 
 def copy_periods(periods: Periods, target: Cluster, last: bytes) -> None:
@@ -52,5 +71,17 @@ def resolve_point(storage: Any, text: str, *, accepts_now: bool = True) -> bytes
 
 
 def resolve_pack_time(cluster: Cluster, requested: bytes, last: bytes, now: float) -> bytes:
-    """Return the tid to pack to. For a time in a period of wrong tids, that is the start of the period."""
-    return min(last, time_to_tid(requested, last, read_periods(cluster), now, find_next=None, accepts_now=True))
+    """Return the tid to pack to. For a time in a period of wrong tids, that is the start of the period.
+
+    A past time may have been derived from a wrong clock, so its age counts back from the trusted time.
+    """
+    periods, trusted = read_clock_evidence(cluster)
+    age = now - tid_to_seconds(requested)
+    if trusted and min(age, now - trusted) > MAX_CLOCK_SKEW_SECONDS:
+        log.warning(
+            "the pack keeps %.1f more days of history, because no majority has confirmed the node's clock since "
+            "it was down or jumped. If the clock is right, the trusted time catches up by one day per day",
+            (now - trusted) / 86_400,
+        )
+        requested = timestamp_tid(max(0.0, trusted - age))
+    return min(last, time_to_tid(requested, last, periods, now, find_next=None, accepts_now=True))

@@ -35,11 +35,13 @@ class ClockReport(NamedTuple):
         correction: The seconds that the cluster's time is ahead of this node's clock. 0 unless that is overruled.
         is_confirmed: A majority of the voters, and at least two, have recently agreed with the cluster's time.
         is_disputed: The time is not confirmed, and a voter's clock disagrees with it.
+        trusted_time: The trusted time of the upkeep jobs, if that lags an unconfirmed time. Otherwise 0.
     """
 
     correction: float = 0.0
     is_confirmed: bool = False
     is_disputed: bool = False
+    trusted_time: float = 0.0
 
 
 class ClusterClock:
@@ -56,6 +58,8 @@ class ClusterClock:
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.wall_clock = wall_clock
+        #: Returns the trusted time, or 0 if the cluster has none. The upkeep supervisor provides it.
+        self.read_trusted_time: Callable[[], float] = lambda: 0.0
         self._node_id = node_id
         self._voters = voters
         self._monotonic = monotonic
@@ -109,4 +113,6 @@ class ClusterClock:
         offsets += [own - now] if self._node_id in voters else []
         agreeing = sum(abs(now + each - own - correction) <= MAX_CLOCK_SKEW_SECONDS for each in offsets)
         is_confirmed = agreeing >= 2 and 2 * agreeing > len(voters)
-        return ClockReport(correction, is_confirmed, not is_confirmed and agreeing < len(offsets))
+        if is_confirmed or (trusted := self.read_trusted_time()) > own + correction - MAX_CLOCK_SKEW_SECONDS:
+            trusted = 0.0
+        return ClockReport(correction, is_confirmed, not is_confirmed and agreeing < len(offsets), trusted)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.pack.scheduler import PackScheduler
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service import validation
 from raftstorage.node.service.reads import handlers as find
 from raftstorage.node.service.reads.scheduler import Find, ReadBarriers, ReadScheduler
@@ -50,10 +51,17 @@ class Components(NamedTuple):
     reservations: ReservationQueue
     warm_list: WarmList
     engine: Engine
+    clock_report: Callable[[], ClockReport]
 
 
 def _reads(find: Find) -> Callable[[Components], Handler]:
     return lambda node: node.reads.handler(find)
+
+
+def _size(node: Components) -> Handler:
+    return node.reads.handler(
+        lambda engine, size: find.database_size(engine, size, node.clock_report().trusted_time)
+    )
 
 
 def _blob_chunk(node: Components) -> Handler:
@@ -111,7 +119,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "current_records": RequestType(_reads(find.current_records), validation.check_current_records),
     "read_transactions": RequestType(_reads(find.read_transactions), validation.check_read_transactions),
     "transaction_log": RequestType(_reads(find.transaction_log), validation.check_transaction_log),
-    "size": RequestType(_reads(find.database_size)),
+    "size": RequestType(_size),
     "read_barrier": RequestType(
         lambda node: node.barriers.handle, validation.check_read_barrier, allows_direct=True
     ),

@@ -257,6 +257,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 self._coordinator.reservations,
                 self.warm_list,
                 driver.engine,
+                clock_report,
             )
         )
         self.shared.add_service(self.number, self)

@@ -76,6 +76,11 @@ class Supervisor:
         self._follow_error = ""
         self._follow_exits = 0
         self._follow_restart_at = 0.0
+        clock.read_trusted_time = self._read_trusted_time
+
+    def _read_trusted_time(self) -> float:
+        term = self._term
+        return self.read_state().trusted_time if term is None else term.schedule.trusted_time
 
     def read_state(self) -> UpkeepState:
         """Return the state that is recorded in the log. Thread-safe."""

@@ -23,7 +23,7 @@ from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, Seg
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
-from raftstorage.client.cluster.times import read_periods
+from raftstorage.client.cluster.times import read_clock_evidence
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.source_site import (
@@ -34,7 +34,6 @@ from raftstorage.ops.backups.source_site import (
     read_source,
 )
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
-from raftstorage.ops.supervision import find_time_limit
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.periods import Periods, update_periods
@@ -95,7 +94,7 @@ def back_up(
     run = _Run(archive, cluster, source.last_tid)
     run.on_bytes, run.position = on_bytes, source.position
     run.keeps_garbage = _read_mark(archive.manifest, cluster)
-    run.wrong_periods = read_periods(cluster)
+    run.wrong_periods, run.trusted_time = read_clock_evidence(cluster)
     with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
         run.pool = pool
         while done.last < source.last_tid:
@@ -131,6 +130,7 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Ru
         recorded=_next_position(old, source.position, old.last),
         keeps_garbage=old.keeps_garbage or run.keeps_garbage,
         wrong_periods=update_periods(old.wrong_periods, run.wrong_periods),
+        trusted_time=run.trusted_time,
         is_filling=source.is_filling,
     )
     is_recent = (
@@ -160,7 +160,6 @@ def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manif
         packs=_last_pack_number(old, cluster),
         checked=complete_at,
         database_time=complete_at,
-        trusted_time=find_time_limit(),
     )
 
 
@@ -265,6 +264,7 @@ class _Run:
         self.segments = 0
         self.keeps_garbage = False
         self.wrong_periods: Periods = ()
+        self.trusted_time = 0.0
         self.pool: ThreadPoolExecutor
         self.on_bytes: Callable[[int], object] = lambda _: None
 
@@ -341,6 +341,7 @@ class _Run:
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
                 wrong_periods=update_periods(old.wrong_periods, self.wrong_periods),
+                trusted_time=self.trusted_time,
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

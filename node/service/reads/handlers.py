@@ -121,7 +121,7 @@ def _large_data(
     return pb.Record(data=b"".join(parts), serial=serial, piece=first, next_piece=next_piece)
 
 
-def database_size(engine: Engine, request: pb.Size) -> pb.Event:
+def database_size(engine: Engine, request: pb.Size, trusted_time: float = 0.0) -> pb.Event:
     size, objects = engine.approximate_size()
     return pb.Event(
         size=pb.SizeReply(
@@ -130,6 +130,7 @@ def database_size(engine: Engine, request: pb.Size) -> pb.Event:
             packed=engine.packed_tid,
             keeps_garbage=engine.packs.keeps_garbage,
             wrong_periods=list_periods(engine.state) if engine.state.periods.ByteSize() else None,
+            trusted_time=trusted_time,
         )
     )
 

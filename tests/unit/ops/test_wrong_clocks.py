@@ -13,18 +13,23 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+import ZODB
 from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.times import read_periods
+from raftstorage.node.node import Node
 from raftstorage.node.service.writes.periods import PeriodRecorder
+from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
@@ -33,6 +38,7 @@ from raftstorage.proto.settings.upkeep import TRUSTED_TIME_VARIABLE
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, timestamp_tid
 from typer.testing import CliRunner
 
+from tests.support import in_process
 from tests.support.in_process import Nodes
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
@@ -269,17 +275,13 @@ def test_a_backup_lists_its_periods_and_an_earlier_restore_has_none(built: tuple
 
 
 @pytest.mark.parametrize("built", ["right"], indirect=True)
-@pytest.mark.parametrize("witness", ["the node", "the node's backup job", "the store"])
+@pytest.mark.parametrize("witness", ["the node", "the store"])
 def test_a_clock_that_is_a_year_ahead_deletes_nothing(
     site: Site, witness: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimulatedTime(monkeypatch, START)
     clock.set(site.now + 400 * DAY)
-    with monkeypatch.context() as job:
-        if witness == "the node's backup job":
-            job.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
-            job.setattr("raftstorage.ops.supervision._clock_at_start", clock.now)
-        command("backup", "make", site.backup, "--from", site.address)
+    command("backup", "make", site.backup, "--from", site.address)
     if witness == "the node":
         monkeypatch.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
         command("pack", "--addresses", site.address, "--days", "7")
@@ -289,6 +291,35 @@ def test_a_clock_that_is_a_year_ahead_deletes_nothing(
     clock.set(site.now + 400 * DAY)
     command("backup", "prune", site.backup, "--keep", "7d")
     assert read_backup(site, site.tid.hex()) == read_value(site.address, site.tid) == 2
+
+
+def test_commands_keep_to_the_trusted_time_after_a_reboot_with_a_wrong_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, wait_for: Any
+) -> None:
+    clock, backup, tids = SimulatedTime(monkeypatch, START), f"{tmp_path}/backup", []
+    monkeypatch.setattr(in_process, "Node", partial(Node, upkeep=UpkeepOptions({"verify-every": "1000"})))
+    with closing(Nodes(tmp_path, count=1)) as nodes:
+        with open_database(nodes.addresses) as db:
+            for value in (1, 2):
+                db.run(lambda connection, value=value: connection.root().update(folder={"value": value}))
+                tids.append(db.storage.lastTransaction())
+        wait_for(lambda: nodes.nodes[1].driver.databases.catalog.upkeep, "the saved trusted time")
+        nodes.stop(1)
+        clock.advance(400 * DAY)
+        nodes.start(1)
+        command("pack", "--addresses", nodes.addresses, "--days", "7")
+        assert "keeps 400.0 more days" in caplog.text
+        with open_database(nodes.addresses) as db:
+            db.pack(days=7)
+        with closing(ZODB.DB(ClientStorage(nodes.addresses))) as zodb:
+            zodb.pack(days=7)
+        command("backup", "make", backup, "--from", nodes.addresses)
+        clock.date_files(Path(backup))
+        command("backup", "prune", backup, "--keep", "7d")
+        assert read_value(nodes.addresses, tids[0]) == read_value(BackupStorage(backup, at=tids[0])) == 1
+        assert json.loads(command("pack", "--addresses", nodes.addresses, "--days", "0", "--json"))[
+            "removed_records"
+        ]
 
 
 def test_commands_delete_nothing_after_a_running_node_has_seen_its_clock_step(
