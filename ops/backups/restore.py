@@ -23,6 +23,7 @@ from raftstorage.client.cluster.embedded.cluster import EmbeddedCluster
 from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
+from raftstorage.client.storage import ClientStorage
 from raftstorage.client.storage.commit.gaps import end_copy, read_latest_headers
 from raftstorage.client.storage.commit.restore import restore_all
 from raftstorage.client.storage.errors import zodb_errors
@@ -342,8 +343,6 @@ def run_test_restore(
 
     For `on_progress`, see `restore_into`.
     """
-    from raftstorage.client.storage import ClientStorage
-
     transactions = bytes_ = 0
 
     def record_progress(count: int, done: int) -> None:

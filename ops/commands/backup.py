@@ -6,11 +6,22 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from raftstorage.client.backup.keys import create_key_file
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
+from raftstorage.ops.backups import prune as prune_module
+from raftstorage.ops.backups import single
+from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
+from raftstorage.ops.backups.job import FilesLost, open_backup_job
+from raftstorage.ops.backups.prune import parse_retention
+from raftstorage.ops.backups.writer import Progress
+from raftstorage.ops.commands import backup_all as all_databases
+from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
@@ -91,15 +102,6 @@ def make(
     All runs to the same location form one backup, which can be restored to any point in time that it covers.
     Bucket credentials are read from the environment, as in the cloud provider's own tools.
     """
-    from raftstorage.client.backup.locations import open_store
-    from raftstorage.client.backup.manifest import Archive
-    from raftstorage.ops.backups import single
-    from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
-    from raftstorage.ops.backups.job import FilesLost, open_backup_job
-    from raftstorage.ops.backups.prune import parse_retention
-    from raftstorage.ops.backups.writer import Progress
-    from raftstorage.ops.commands import backup_all as all_databases
-    from raftstorage.ops.connect.storages import check_addresses
 
     def print_progress(done: Progress) -> None:
         _print_outcome(single.describe_progress(done), as_json)
@@ -161,9 +163,6 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
     The exit status is then 1.
     """
-    from raftstorage.ops.backups import single
-    from raftstorage.ops.commands import backup_all as all_databases
-
     if backups := all_databases.open_set(place):
         _print_outcome(all_databases.list_points(backups, as_json=as_json), as_json)
     else:
@@ -178,9 +177,6 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 
     Exits with status 1 if a problem is found.
     """
-    from raftstorage.ops.backups import single
-    from raftstorage.ops.commands import backup_all as all_databases
-
     if backups := all_databases.open_set(place):
         _print_outcome(all_databases.verify(backups), as_json)
     else:
@@ -208,10 +204,6 @@ def try_(
     The directory is created in TMPDIR, which needs space for the whole database. Exits with status 1 if the
     restore fails, if it lacks referenced objects that the database had, or if the result cannot be reported.
     """
-    from raftstorage.ops.backups import single
-    from raftstorage.ops.commands import backup_all as all_databases
-    from raftstorage.ops.connect.storages import check_addresses
-
     if from_:
         check_addresses(from_)
     if all_ or all_databases.open_set(place):
@@ -243,12 +235,6 @@ def prune(
     Nothing is dropped unless every retained point can be restored. Files that are no longer needed are deleted by
     the next prune that runs at least six hours later.
     """
-    from raftstorage.client.backup.locations import open_store
-    from raftstorage.ops.backups import prune as prune_module
-    from raftstorage.ops.backups import single
-    from raftstorage.ops.backups.backup_set import find_enclosing_set
-    from raftstorage.ops.commands import backup_all as all_databases
-
     rules = prune_module.parse_retention(keep)
     if enclosing := find_enclosing_set(open_store(place)):
         raise CommandError(
@@ -277,8 +263,6 @@ def keygen(
 
     Pass the file with --key-file to every command that uses the backup. The `age` tool accepts the file too.
     """
-    from raftstorage.client.backup.keys import create_key_file
-
     key = create_key_file(file)
     text = (
         f"created the backup key {key.id} in {file}\n"

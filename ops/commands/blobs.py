@@ -5,29 +5,35 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.cluster import Cluster
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, duration_option
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, require_existing
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_pass, report_progress
+from raftstorage.ops.tier.cluster import TierCluster
+from raftstorage.ops.tier.errors import NodeCannotRead, TierError
+from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, PassResult, Settings
+from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.ops.tier.sweep import count_unused
+from raftstorage.ops.tier.verify import Defect, Verification
+from raftstorage.ops.tier.verify import verify as verify_store
 from raftstorage.proto.addresses import join_database, split_database
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.util.text import format_count, format_size, parse_size
-
-if TYPE_CHECKING:
-    from raftstorage.client.backup.manifest import Archive
-    from raftstorage.client.cluster import Cluster
-    from raftstorage.ops.tier.offloader import PassResult
-    from raftstorage.ops.tier.verify import Defect, Verification
 
 #: The text output lists at most this many objects; `--json` has all of them.
 MAX_LISTED_OBJECTS = 20
@@ -66,9 +72,6 @@ def _open(
     location: str, addresses: str, command: str, wait_timeout: float, *, dry_run: bool
 ) -> Iterator[tuple[Cluster, Store]]:
     """Open the store and the default database, and turn the errors of both into CommandError."""
-    from raftstorage.ops.connect.clusters import open_cluster
-    from raftstorage.ops.tier.errors import NodeCannotRead, TierError
-
     check_addresses(addresses)
     nodes, name = split_database(addresses)
     if name and not is_default_name(name):
@@ -115,9 +118,6 @@ def offload(
     at least --grace apart, have found it unused. Without --follow, the command makes one sweep and one pass. A
     duration without a unit is in days. Run one offloader per cluster: a later one stops the earlier one.
     """
-    from raftstorage.ops.connect.clusters import open_cluster
-    from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, Settings
-
     if follow and dry_run:
         raise CommandError("--dry-run cannot be combined with --follow", 2)
     settings = Settings(after * DAY_SECONDS, min_size, grace * DAY_SECONDS, sweep_every * DAY_SECONDS, again)
@@ -190,11 +190,8 @@ def _print_list(lines: Sequence[str]) -> None:
 
 
 def _verify(cluster: Cluster, store: Store, read: bool) -> Verification:
-    from raftstorage.ops.tier.cluster import TierCluster
-    from raftstorage.ops.tier.verify import verify
-
     with ProgressBars().track_count("verifying", "blobs") as update:
-        return verify(
+        return verify_store(
             TierCluster(cluster), store, read=read, on_progress=lambda done: update(done.blobs, done.total_blobs)
         )
 
@@ -261,8 +258,6 @@ def repair(
 
     Only the objects that `blobs verify` reports are written, and only with a copy that has the right checksum.
     """
-    from raftstorage.ops.tier.cluster import TierCluster
-    from raftstorage.ops.tier.ownership import Ownership
     from raftstorage.ops.tier.repair import repair as repair_blob
 
     repaired: list[Defect] = []
@@ -304,10 +299,6 @@ def _open_backups(
     locations: Sequence[str], cluster: Cluster, defects: Sequence[Defect], wait_timeout: float
 ) -> dict[str, list[Archive]]:
     """Open the backups that may have the defective blobs, by the folder of their database."""
-    from raftstorage.client.backup.locations import open_store
-    from raftstorage.ops.backups.backup_set import BackupSet
-    from raftstorage.ops.connect.clusters import open_cluster
-    from raftstorage.ops.tier.cluster import TierCluster
     from raftstorage.ops.tier.repair import find_backups
 
     sets = [BackupSet(open_store(each)) for each in locations if defects]
@@ -346,10 +337,6 @@ def adopt(
     This deletes nothing. After the next grace period, however, sweeps delete every object that this cluster does
     not need, including those that only another copy of the cluster needs.
     """
-    from raftstorage.ops.tier.cluster import TierCluster
-    from raftstorage.ops.tier.ownership import Ownership
-    from raftstorage.ops.tier.sweep import count_unused
-
     with _open(location, from_, "adopt", wait_timeout, dry_run=dry_run) as (cluster, store):
         tier = TierCluster(cluster)
         ownership = Ownership(tier, store)

@@ -10,6 +10,7 @@ from types import FrameType
 from typing import Annotated
 
 import typer
+from raftstorage.ops import demo as demo_module
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import cli_command
@@ -21,8 +22,6 @@ from rich.console import Console
 @cli_command
 def demo() -> None:
     """Demonstrate failover: run a ZODB application on a temporary cluster, kill the leader, and check the data."""
-    from raftstorage.ops import demo as demo_module
-
     demo_module.run(Console(soft_wrap=True))
 
 

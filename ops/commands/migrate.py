@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+from raftstorage.client import StepFailed, Steps, StepState, step_states
+from raftstorage.client import migrate as run
+from raftstorage.client.migrations.steps import load_steps
+from raftstorage.client.zodb import POSException
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
@@ -16,9 +20,6 @@ from raftstorage.ops.output.progress import TerminalProgress
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.util.text import format_count
 from rich.progress import TaskProgressColumn, TextColumn
-
-if TYPE_CHECKING:
-    from raftstorage.client import Steps, StepState
 
 
 @cli_command
@@ -47,9 +48,6 @@ def migrate(
     Applications can keep using the database. An interrupted migration resumes when the command is run again. The
     working directory is added to the import path. Exits with status 1 if a step fails.
     """
-    from raftstorage.client import StepFailed, step_states
-    from raftstorage.client import migrate as run
-
     if addresses.startswith("backup:") and not status:
         raise ValueError(
             "cannot migrate a backup, because it is read-only: restore it, and migrate the restored database"
@@ -85,8 +83,6 @@ def migrate(
 
 def _is_empty(addresses: str, wait_timeout: float) -> bool:
     """Return whether the database has no root yet. Raises EmbeddedError if a directory has no database."""
-    from raftstorage.client.zodb import POSException
-
     if addresses == "memory:":
         return True
     try:
@@ -97,8 +93,6 @@ def _is_empty(addresses: str, wait_timeout: float) -> bool:
 
 
 def _import_steps(module: str) -> Steps:
-    from raftstorage.client.migrations.steps import load_steps
-
     try:
         return load_steps(module)
     except ValueError:  # its message already explains the problem

@@ -3,18 +3,39 @@
 from __future__ import annotations
 
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
+from raftstorage.client import Connection, Database
+from raftstorage.client import open as open_database
+from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.cluster.times import resolve_time
+from raftstorage.client.collections import NotUnique, StillReferred
+from raftstorage.client.objects.history.revert import apply_plan
+from raftstorage.client.objects.history.revert_plan import (
+    RevertPlan,
+    RevertRefused,
+    SharedPolicy,
+    describe_shared,
+    plan_revert,
+)
+from raftstorage.client.objects.indexes.audit import IndexMismatch
+from raftstorage.client.objects.mvcc import current_serial
+from raftstorage.client.objects.records.graph import iter_prefetched
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
+from raftstorage.ops.connect.clusters import open_cluster, open_or_connect
+from raftstorage.ops.connect.storages import check_addresses
+from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
+from raftstorage.ops.inspection.revert_target import RevertTarget
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
@@ -28,11 +49,6 @@ from raftstorage.proto.tids import (
     seconds_to_tid,
 )
 from raftstorage.proto.util.text import format_count
-
-if TYPE_CHECKING:
-    from raftstorage.client import Connection, Database
-    from raftstorage.client.objects.history.revert_plan import RevertPlan, SharedPolicy
-    from raftstorage.ops.inspection.revert_target import RevertTarget
 
 
 class Shared(StrEnum):
@@ -85,12 +101,6 @@ def revert(
     it only if you trust all writers. For Zope and Plone use `undo` or `restore --in-place`. Exit status: 0 done,
     1 refused, 2 invalid arguments.
     """
-    from raftstorage.client.collections import NotUnique, StillReferred
-    from raftstorage.client.objects.history.revert import apply_plan
-    from raftstorage.client.objects.history.revert_plan import RevertRefused, describe_shared, plan_revert
-    from raftstorage.client.objects.indexes.audit import IndexMismatch
-    from raftstorage.ops.inspection.revert_target import RevertTarget
-
     sys.path.insert(0, "")
     policy: SharedPolicy = "skip" if shared is Shared.SKIP else "include"
     with (
@@ -155,8 +165,6 @@ def revert(
 def _describe_plan(
     connection: Connection, past: Connection, plan: RevertPlan, target: RevertTarget
 ) -> dict[str, Any]:
-    from raftstorage.client.objects.records.graph import iter_prefetched
-
     def describe(source: Connection, oid: bytes) -> dict[str, Any]:
         cls = type(source.get(oid))
         return {"oid": f"0x{int.from_bytes(oid):02x}", "class": f"{cls.__module__}.{cls.__qualname__}"}
@@ -192,13 +200,6 @@ def _print_report(report: dict[str, Any]) -> None:
 
 @contextmanager
 def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> Iterator[Database]:
-    import tempfile
-
-    from raftstorage.client import open as open_database
-    from raftstorage.client.cluster.filling import require_not_filling
-    from raftstorage.ops.connect.clusters import open_cluster, open_or_connect
-    from raftstorage.ops.connect.storages import check_addresses
-
     check_addresses(addresses)
     with open_cluster(addresses, "revert", wait_timeout) as cluster:  # opening the database can commit a root
         require_not_filling(cluster, "revert in")
@@ -218,8 +219,6 @@ def _open_snapshot(
 
     For a backup, the time is that of a transaction up to `at`.
     """
-    from raftstorage.client import open as open_database
-
     if not backup:
         with db.at(_resolve_time(db, at)) as past:
             yield past, format_tid_time(parse_point_in_time(at)), lambda oids: None
@@ -233,10 +232,6 @@ def _open_snapshot(
 
 def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
     """Warn if a reverted object was last changed by a joint commit, or if another database may share it."""
-    from raftstorage.client.cluster import gc_marker
-    from raftstorage.client.objects.mvcc import current_serial
-    from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
-
     tids = {current_serial(connection, oid) for oid in plan.changed[:MAX_LATEST_TIDS]} - {Z64}
     advice = "the two may no longer match. `raftstorage undo --with {name}` reverses a transaction in both"
     cluster = connection.db().storage.cluster

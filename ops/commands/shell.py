@@ -10,6 +10,7 @@ import traceback
 from pathlib import Path
 from typing import Annotated, Any
 
+import transaction
 import typer
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
@@ -46,8 +47,6 @@ def shell(
         typer.confirm(f"There is no database in {new_directory}. Create one?", abort=True)
     sys.path.insert(0, "")
     with open_objects(addresses, wait_timeout, read_only=read_only) as db:
-        import transaction
-
         if new_directory:
             echo(f"created an empty database in {new_directory.absolute()}", err=True)
         with db.connect() as connection:

@@ -24,6 +24,7 @@ from typing import Any
 
 from raftstorage.ops.drills.objects import ROOT_KEY
 from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, open_storage
+from transaction.interfaces import TransientError
 
 PAUSE_SECONDS = 0.02
 #: The number of each writer's latest commits that a read checks.
@@ -53,8 +54,6 @@ def main(addresses: str, number: int, wait_timeout: float, consistency: str = ""
 
 
 def _read_loop(db: Any, stop: threading.Event, *, record_reads: bool) -> None:
-    from transaction.interfaces import TransientError
-
     newest: dict[str, int] = {}
     done, reported_at = 0, time.monotonic()
     steps: list[Any] = []

@@ -30,6 +30,7 @@ from raftstorage.ops.output.errors import CommandError, require_node
 from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from raftstorage.proto.util.text import format_count
+from transaction.interfaces import TransientError
 
 #: The number of commits that must be acknowledged between two steps of a drill.
 COMMITS_BETWEEN_STEPS = 20
@@ -226,8 +227,6 @@ class DrillSession:
 
     def _clear(self) -> None:
         """Remove the drill's data. Transient errors are only reported, so that they do not mask a failure."""
-        from transaction.interfaces import TransientError
-
         try:
             clear_database(self._site.addresses, self._load.wait_timeout)
         except TransientError as error:

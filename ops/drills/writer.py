@@ -23,6 +23,12 @@ import time
 import uuid
 from typing import Any
 
+import transaction
+from raftstorage.client import CommitOutcomeUnknown
+from raftstorage.client.config.uri import resolve_cluster
+from raftstorage.ops.drills.objects import ROOT_KEY, Draft, Mark, slot_name
+from transaction.interfaces import TransientError
+
 MARK_PREFIX = "raftstorage-drill:"
 #: The cache is small enough to fill within minutes, so any later growth of the process indicates a leak.
 CACHE_BYTES = 8 << 20
@@ -37,8 +43,6 @@ def emit_event(**event: Any) -> None:
 
 def open_storage(addresses: str, **options: Any) -> Any:
     """Open a ClientStorage. `addresses` has the format of `DrillTarget.addresses`."""
-    from raftstorage.client.config.uri import resolve_cluster
-
     return resolve_cluster(f"raftstorage://{addresses}", warm_start=False, **options)[0]()
 
 
@@ -58,8 +62,6 @@ def main(addresses: str, number: int, wait_timeout: float) -> None:
 
 
 def _write(db: Any, number: int, stop: threading.Event) -> None:
-    import transaction
-
     manager = transaction.TransactionManager(explicit=True)
     manager.begin()
     with contextlib.closing(db.open(manager)) as connection:
@@ -67,10 +69,6 @@ def _write(db: Any, number: int, stop: threading.Event) -> None:
 
 
 def _commit_marks(connection: Any, number: int, stop: threading.Event) -> None:
-    from raftstorage.client import CommitOutcomeUnknown
-    from raftstorage.ops.drills.objects import ROOT_KEY, Draft, Mark, slot_name
-    from transaction.interfaces import TransientError
-
     manager = connection.transaction_manager
     slot = connection.root()[ROOT_KEY][slot_name(number)]
     slot.count  # noqa: B018 - load the slot now, so that only commits are timed
@@ -106,9 +104,6 @@ def _commit_marks(connection: Any, number: int, stop: threading.Event) -> None:
 
 def _resolve_outcome(storage: Any, unknown: Exception, stop: threading.Event) -> bool:
     """Query the outcome of a commit until it is known. Returns False if it did not commit, or `stop` is set."""
-    from raftstorage.client import CommitOutcomeUnknown
-    from transaction.interfaces import TransientError
-
     while not stop.is_set():
         try:
             storage.commit_outcome(unknown)
