@@ -102,10 +102,10 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "import": ("import Data.fs --blob-dir ./blobs --to db1:7441", "import Data.fs --to db1:7441/shop"),
     "export": ("export Data.fs --blob-dir ./blobs --from db1:7441",),
     "database": (
-        "database create shop blog --addresses db1:7441",
+        "database create shop blog --database db1:7441",
         "database list db1:7441",
-        "database quota shop=20G --addresses db1:7441",
-        "database drop blog --addresses db1:7441 --dry-run",
+        "database quota shop=20G --database db1:7441",
+        "database drop blog --database db1:7441 --dry-run",
     ),
     "member": ("member list db1:7441", "member add db4:7441 --database db1:7441"),
     "transfer-leader": ("transfer-leader db1:7441 --to 2",),

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
 
 import typer
+from raftstorage.ops.arguments.help import simplify_help
 from raftstorage.ops.catalog import COMMANDS, EXAMPLES, SECTIONS
+from raftstorage.proto import SOFTWARE_VERSION
 from typer.core import TyperGroup
 
 # Use the system resolver, so that mDNS and NIS names work too. gRPC reads this variable on its first call.
@@ -39,9 +41,7 @@ def _load_command(name: str) -> Any:
         parent.add_typer(target, name=name)
     (command,) = typer.main.get_group(parent).commands.values()
     command.epilog = command.epilog or _format_examples(name)
-    if isinstance(command, TyperGroup):
-        for child in command.commands.values():  # Click would cut a summary off at the end of the line.
-            child.short_help = child.short_help or child.get_short_help_str(limit=1000)
+    simplify_help(command)
     return command
 
 
@@ -87,8 +87,6 @@ class _MainGroup(TyperGroup):
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
-        from raftstorage.proto import SOFTWARE_VERSION
-
         typer.echo(f"raftstorage {SOFTWARE_VERSION}")
         raise typer.Exit
 

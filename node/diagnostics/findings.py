@@ -166,11 +166,11 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     answered = [status for status in statuses if status.reply is not None]
     leader = leader_of(statuses)
     if not answered:
-        advice = "check the network, and start any node that is down. To query other nodes, use --addresses"
+        advice = "check the network, and start any node that is down. To query other nodes, use --database"
         if denied := next((status for status in statuses if status.denied), None):
             advice = _tls_advice(denied, statuses)
         elif all(status.has_exited for status in statuses):
-            advice = "start the nodes, or give other addresses with --addresses"
+            advice = "start the nodes, or give other addresses with --database"
         if any(map(_is_waiting_to_join, statuses)):
             yield Finding(
                 "there is no cluster yet",
@@ -179,7 +179,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             )
             return
         if all(DNS_ERROR in status.error for status in statuses):
-            advice = "give the nodes' addresses with --addresses"
+            advice = "give the nodes' addresses with --database"
         yield Finding("no node responds", advice, grave=True)
     elif leader is None and (known := _reported_leader_id(answered)):
         if any(status.reply is not None and status.reply.node_id == known for status in statuses):
@@ -648,7 +648,7 @@ def _check_site(
             yield Finding(
                 f"the commits here after {found.common.hex()} are missing from {found.site}, which is "
                 "now the primary site",
-                f"list them with raftstorage log {since} -n 0 --addresses {location}, save them "
+                f"list them with raftstorage log {since} -n 0 --database {location}, save them "
                 f"with raftstorage export only.fs --blob-dir only.blobs {since} --from "
                 f"{location}, and repeat the changes that you need on the primary site",
             )

@@ -22,7 +22,7 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
     """Create the option that names a command's database. The command receives addresses or embedded:DIR.
 
     Args:
-        flags: Spellings in addition to --database and --addresses.
+        flags: Spellings in addition to --database.
         role: The start of the help text.
         changes: The command changes data, so it prints the database if that comes from RAFTSTORAGE_URI.
         target: The command writes into the database, which must never come from RAFTSTORAGE_URI.
@@ -34,7 +34,7 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
         name = parameter.name or ""
         if _is_from(context, name, "ENVIRONMENT"):
             if context.parent is not None and _is_from(context.parent, name, "COMMANDLINE"):
-                return str(context.parent.params[name])  # as in `clients --addresses A end ID`
+                return str(context.parent.params[name])  # as in `clients --database A end ID`
             if changes:
                 _announce(value)
         elif target and value and _is_from(context, name, "DEFAULT") and os.environ.get(URI_VARIABLE):

@@ -35,7 +35,7 @@ def duration_option(
 
 
 def timeout_option(help_text: str, *, minimum: float = 0.1) -> Any:
-    """Create the --timeout option. It is also spelled --wait-timeout, like the client's option."""
+    """Create the --timeout option."""
     return duration_option(help_text, "--timeout", "--wait-timeout", minimum=minimum)
 
 
@@ -51,7 +51,7 @@ def time_option(help_text: str) -> Any:
     return typer.Option(callback=resolve, metavar="TIME", help=help_text)
 
 
-def report_file_option(help_text: str, *suffixes: str) -> Any:
+def report_file_option(help_text: str, *suffixes: str, hidden: bool = False) -> Any:
     """Create an option for a report file that the command writes when it finishes.
 
     The path is validated up front, because the command may run for a long time. If `suffixes` are given, the file
@@ -70,7 +70,7 @@ def report_file_option(help_text: str, *suffixes: str) -> Any:
             raise typer.BadParameter(f"{path.name} does not end with {' or '.join(suffixes)}")
         return path
 
-    return typer.Option(callback=check, dir_okay=False, help=help_text)
+    return typer.Option(callback=check, dir_okay=False, help=help_text, hidden=hidden)
 
 
 #: The database of a command that works with an application's objects.

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
+from raftstorage.ops.bench import runner
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from rich.console import Console
 
@@ -23,7 +24,7 @@ def bench(
     ] = "1,4,8",
     as_json: JsonOption = False,
     markdown: Annotated[
-        Path | None, report_file_option("Also write the results to this file as a Markdown table.")
+        Path | None, report_file_option("Also write the results to this file as a Markdown table.", hidden=True)
     ] = None,
 ) -> None:
     """Measure commits, cold loads and blobs, side by side with ZEO on this machine.
@@ -31,8 +32,6 @@ def bench(
     If PostgreSQL, RelStorage and psycopg2 are installed, RelStorage with a synchronous standby is measured too.
     The data is written to the temporary directory; set TMPDIR to measure another disk.
     """
-    from raftstorage.ops.bench import runner
-
     try:
         numbers = tuple(int(number) for number in clients.split(","))
     except ValueError:

@@ -8,7 +8,8 @@ from typing import Annotated
 
 import typer
 from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
-from raftstorage.ops.drills.results import Limits
+from raftstorage.ops.drills.results import Limits, print_outcome
+from raftstorage.ops.drills.runner import Load, run_on_local_cluster, run_on_release
 from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS, Drill
 from raftstorage.ops.drills.target import Fault
 from raftstorage.ops.output.errors import CommandError, require_node, require_zodb
@@ -77,9 +78,6 @@ def _register_drill(drill: Drill) -> None:
             require_node("raftstorage drill", "zodb")
         else:
             require_zodb("raftstorage drill")
-        from raftstorage.ops.drills.results import print_outcome
-        from raftstorage.ops.drills.runner import Load, run_on_local_cluster, run_on_release
-
         load, limits = Load(writers, readers, seconds_between), Limits(max_gap, max_read_gap)
         wanted = replace(drill, times=times, nodes=nodes or drill.nodes)
         log = partial(echo, err=True)
@@ -107,7 +105,7 @@ for _drill in (*DRILLS, *SITE_DRILLS):
     _register_drill(_drill)
 
 
-@drill_app.command("soak")
+@drill_app.command("soak", hidden=True)
 @cli_command
 def drill_soak(
     minutes: Annotated[

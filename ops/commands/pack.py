@@ -63,6 +63,7 @@ def pack(
         bool,
         typer.Option(
             "--scheduled",
+            hidden=True,
             help="Like --all, for unattended runs: skip secondary, fenced and newly copied databases and, if the "
             "cluster has several databases, remove unreferenced objects only in those of --collect-in.",
         ),
@@ -71,6 +72,7 @@ def pack(
         list[str] | None,
         typer.Option(
             metavar="NAME",
+            hidden=True,
             help="With --scheduled: a database that no other database refers to, or * for all. Repeatable.",
         ),
     ] = None,

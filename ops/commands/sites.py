@@ -272,7 +272,7 @@ def _promote_secondary(
             raise CommandError(
                 f"{site} is fenced, but not all its transactions have been replicated yet ({failure}). Run "
                 "this command again. To make that site accept writes again, run `raftstorage promote "
-                f"--addresses {shlex.quote(site)} --force`"
+                f"--database {shlex.quote(site)} --force`"
             )
         case Decision.SUPERSEDED:
             raise CommandError(
@@ -373,7 +373,7 @@ def _format_refusal(cluster: Cluster, error: Exception, primary: str, *, is_conf
     else:
         advice = (
             f"To keep this cluster as a secondary site, run `raftstorage follow {quoted} --to {addresses}` "
-            f"(or change `serve --follow`). To switch over to this cluster, run `raftstorage promote --addresses "
+            f"(or change `serve --follow`). To switch over to this cluster, run `raftstorage promote --database "
             f"{addresses} --site {quoted}`"
         )
         if is_confirmed:
@@ -381,7 +381,7 @@ def _format_refusal(cluster: Cluster, error: Exception, primary: str, *, is_conf
         else:
             advice = (
                 f"{primary} may accept writes. If its promotion was interrupted, first run `raftstorage promote "
-                f"--addresses {quoted}`. {advice}"
+                f"--database {quoted}`. {advice}"
             )
     return (
         f"cannot promote this cluster: {error}. {advice}. `--force` promotes it regardless; two sites may then "
@@ -446,7 +446,7 @@ def follow(
         Path | None, typer.Option(help="TLS directory with the reader role for SITE. Default: same as --tls.")
     ] = None,
     beside: Annotated[
-        str, typer.Option(help="Replicate only while the node at this HOST:PORT is the leader.")
+        str, typer.Option(hidden=True, help="Replicate only while the node at this HOST:PORT is the leader.")
     ] = "",
     wait_timeout: ClusterTimeout = 30.0,
     all_: Annotated[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 import typer
+from raftstorage.ops.arguments.help import OLD_SPELLINGS
 from raftstorage.ops.cli import app
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from raftstorage.proto.util.extras import install_instruction
@@ -53,6 +55,8 @@ def test_every_command_prints_its_help() -> None:
     for name, command in commands(typer.main.get_command(app)):
         done = CliRunner().invoke(app, [*name.split(), "--help"])
         assert done.exit_code == 0, (name, done.exception)
+        if name == "serve":  # its help has its own test
+            continue
         options = [each for each in command.params if each.param_type_name == "option" and not each.hidden]
         assert [each.name for each in options if not each.help or each.opts[0] not in done.stdout] == [], name
 
@@ -102,3 +106,29 @@ def test_a_command_that_does_not_connect_ignores_the_tls_variable(
     monkeypatch.setenv(TLS_VARIABLE, "/nowhere")
     CliRunner().invoke(app, ["certs", "list", "--dir", str(tmp_path)])
     assert TLS_VARIABLE not in os.environ
+
+
+def test_help_hides_old_spellings_python_types_and_flags_for_programs() -> None:
+    hidden = set()
+    for name, command in commands(typer.main.get_command(app)):
+        text = CliRunner().invoke(app, [*name.split(), "--help"]).stdout
+        assert (
+            re.findall(
+                rf"{'|'.join(OLD_SPELLINGS)}|<(?:list|str|int|float|path|file|bool)|default:\s+\d{{7}}", text
+            )
+            == []
+        ), name
+        hidden |= {f"{name} {each.opts[0]}" for each in command.params if each.hidden and name != "serve"}
+    assert hidden == {"pack --scheduled", "pack --collect-in", "follow --beside", "bench --markdown"}
+    reference = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text("utf-8")
+    for flag in (*OLD_SPELLINGS, *(each.split()[1] for each in hidden)):
+        assert f"`{flag}" in reference
+    assert "### raftstorage drill soak" in reference
+
+
+def test_no_message_recommends_an_old_spelling() -> None:
+    """A string that is only a flag declares or passes that flag. Any longer string is a message."""
+    in_message = re.compile(rf"[ `]({'|'.join(OLD_SPELLINGS)})|({'|'.join(OLD_SPELLINGS)}) ")
+    root = Path(__file__).parents[3]
+    paths = [path for part in ("client", "node", "ops", "proto") for path in (root / part).rglob("*.py")]
+    assert [path.name for path in paths if in_message.search(path.read_text("utf-8"))] == []

@@ -105,7 +105,7 @@ def test_html_without_matplotlib_writes_a_report_without_plots(
         monkeypatch.setitem(sys.modules, name, None)
     monkeypatch.delitem(sys.modules, "raftstorage.ops.drills.html_report")  # the import must work too
     monkeypatch.delattr("raftstorage.ops.drills.html_report")
-    monkeypatch.setattr("raftstorage.ops.drills.runner.run_on_local_cluster", lambda *_: outcome())
+    monkeypatch.setattr("raftstorage.ops.commands.drill.run_on_local_cluster", lambda *_: outcome())
     report = tmp_path / "report.html"
     result = CliRunner().invoke(drill_app, ["kill-leader", "--html", str(report)])
     assert result.exit_code == 0, result.output

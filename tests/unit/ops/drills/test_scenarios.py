@@ -32,7 +32,7 @@ def test_catalogue_lists_all_drills() -> None:
     ):  # fmt: skip
         assert name in BY_NAME
         assert name in output
-    assert "soak" in output
+    assert "soak" not in output
 
 
 @pytest.mark.parametrize(
