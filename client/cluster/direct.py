@@ -46,8 +46,8 @@ BARRIER_TIMEOUT_SECONDS = 0.25
 MIN_WITNESS_TIMEOUT_SECONDS = 0.02
 #: Idle streams are closed after this time, because many proxies close idle connections after a minute.
 IDLE_TIMEOUT_SECONDS = 50.0
-#: The kinds of calls that may be sent on direct streams, and the maximum request size. Read barriers use the
-#: session stream instead, because their responses must arrive after the invalidations on that stream.
+#: The kinds of calls that a flow may send on direct streams, and the maximum request size. A flow's read barrier
+#: uses the session stream, where its response follows the invalidations. Only `read_point` sends one directly.
 DIRECT_CALLS, MAX_DIRECT_BYTES = frozenset({"load_before", "vote", "finish", "commit"}), 64 << 10
 #: Size of one socket read. Most responses fit into it.
 RECEIVE_BYTES = 64 << 10

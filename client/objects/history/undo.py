@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager, suppress
-from itertools import islice, takewhile
+from functools import partial
+from itertools import islice, product, takewhile
 from typing import TYPE_CHECKING, Any
 
 import transaction
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.history.in_place import RESTORE_MARK, includes_restore
 from raftstorage.client.zodb import POSException
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.records import may_have_attribute
+from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.text import format_count
 
 from ..changes.commit_plan import CommitPlan, PendingRecord
@@ -20,9 +22,9 @@ from ..error_context import MEMBERS_STEP, find_route, format_object, format_rout
 from ..indexes.audit import audit
 from ..indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
 from ..mvcc import current_serial
-from ..records.conflict_resolution import recomputes_entries
+from ..records.conflict_resolution import ConflictResolver, recomputes_entries
 from ..records.graph import decode_record, load_record
-from ..records.index_state import protected_memberships
+from ..records.index_state import INDEXED, protected_memberships
 from ..records.kinds import is_collection_record, is_index_record
 from .btree_undo import require_ordered_trees
 from .entries import undo_id
@@ -36,6 +38,9 @@ if TYPE_CHECKING:
 MAX_LISTED_OBJECTS = 20
 #: The number of values to visit when searching for an object's path. It is low because this search loads objects.
 MAX_ROUTE_SEARCH_VALUES = 300
+_DECLARATION_CHANGED = (
+    "the transaction changed the declaration of a collection: apply the earlier declaration instead"
+)
 
 
 class UndoError(POSException.UndoError):
@@ -99,6 +104,8 @@ def undo(
         others = vote_undo(database, snapshot, data, changed) if recomputes else storage.tpc_vote(data) or ()
         if restore_check is not None:
             restore_check.run()  # the vote now blocks the writers that depend on a reverted declaration
+        if not snapshot.features.can_edit_pending:  # some of these storages name the objects only at the vote
+            _audit_other_storage(database, snapshot, tids, {*changed, *others})
         on_voted()
         if dry_run:
             storage.tpc_abort(data)
@@ -129,6 +136,45 @@ def _read_pending(snapshot: Snapshot, data: Any, oids: Mapping[bytes, bytes]) ->
     snapshot.prefetch(oids)
     records = {oid: decode_record(storage, storage.get_pending_record(oid, data)) or b"" for oid in oids}
     return {oid: PendingRecord(record, current_serial(snapshot, oid), None) for oid, record in records.items()}
+
+
+def _audit_other_storage(
+    database: DatabaseContext, snapshot: Snapshot, tids: Iterable[bytes], oids: Set[bytes]
+) -> None:
+    """Raise UndoError if a voted undo on another kind of storage would damage a collection.
+
+    Such a storage does not expose its pending records, so they are computed here by the rules of FileStorage.
+    """
+    storage, undone, revisions = snapshot.storage, {}, []
+    for tid, oid in product(tids, oids):
+        with suppress(KeyError):
+            if (written := storage.loadBefore(oid, next_tid(tid))) is not None and written[1] == tid:
+                revisions.append((oid, tid, written[0], _load_before(storage, oid, tid) or b""))
+                undone[oid] = tid
+    for oid, tid, _, old in revisions:  # the earlier indexes would lack the changes of later transactions
+        if old and is_collection_record(old, database.classes) and tid != storage.lastTransaction():
+            raise POSException.UndoError(_DECLARATION_CHANGED, oid)
+    if not any(is_index_record(new) or may_have_attribute(new, INDEXED) for _, _, new, _ in revisions):
+        return
+    snapshot.advance(sync=True)
+    records: dict[bytes, PendingRecord] = {}
+    for oid, tid, new, old in revisions:
+        serial = current_serial(snapshot, oid)
+        now = records[oid].data if oid in records else load_record(snapshot, oid)
+        try:
+            if old and now and now != new:
+                old = ConflictResolver(database.classes)(storage, oid, serial, tid, old, now)
+        except POSException.ConflictError as error:
+            raise POSException.UndoError("a later transaction has changed the object", oid) from error
+        records[oid] = PendingRecord(old, serial, None)
+    with _refusing():
+        audit(database, snapshot, records, partial(_past_memberships, storage, undone))
+
+
+def _past_memberships(storage: Any, tids: Mapping[bytes, bytes], member: bytes, referred: bytes) -> set[int]:
+    """Implement `PastMemberships` for an undo. `tids` has the undone transaction of each object."""
+    tid = tids.get(member) or min(tids.values())
+    return protected_memberships(referred, _load_before(storage, referred, tid))
 
 
 @contextmanager
@@ -183,19 +229,12 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Ma
     with members that were added later.
     """
     storage, stored = snapshot.storage, _read_pending(snapshot, data, tids)
-
-    def past(member: bytes, referred: bytes) -> set[int]:
-        tid = tids.get(member) or min(tids.values())
-        return protected_memberships(referred, _load_before(storage, referred, tid))
-
+    past = partial(_past_memberships, storage, tids)
     members, undone, deleted = [], [], []
     for oid, (record, _, _) in stored.items():
         now = load_record(snapshot, oid)
         if record and now and is_collection_record(record, database.classes):
-            raise POSException.UndoError(
-                "the transaction changed the declaration of a collection: apply the earlier declaration instead",
-                oid,
-            )
+            raise POSException.UndoError(_DECLARATION_CHANGED, oid)
         if now and not record and is_collection_record(now, database.classes):
             deleted.append(oid)
         members.append(StoredMember(oid, record or None, now))

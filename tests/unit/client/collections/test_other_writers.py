@@ -1,5 +1,7 @@
 """Indexes that other writers or a changed class have made stale are detected, and can be repaired."""
 
+from contextlib import nullcontext
+
 import pytest
 import transaction
 import ZODB
@@ -166,3 +168,68 @@ def test_no_storage_merges_index_state(tmp_path, kind):
         with pytest.raises(ConflictError):
             commit(connection)
         connection.abort()
+
+
+def test_zodb_cannot_store_a_new_collection_that_has_members(tmp_path):
+    zodb = ZODB.DB(FileStorage(str(tmp_path / "Data.fs")))
+    with pytest.raises(TypeError, match=r"raftstorage\.client\.open"), zodb.transaction() as connection:
+        add_things(connection)
+    with zodb.transaction() as connection:
+        assert not connection.root()
+        connection.root.things = Collection(Thing)
+    zodb.close()
+
+
+def remove_book(root):
+    del root.books[1]
+
+
+def add_book(root, n=7, title="new"):
+    root.books.add(Thing(n=n, title=title, size=1, author=None))
+
+
+def index_sizes(root):
+    root.books.declare(key="n", unique=["title"], indexes=["author", "size"], protects=["author"])
+
+
+def clear_author(root):
+    root.books[1].author = None
+
+
+@pytest.mark.parametrize(
+    ("undone", "later", "is_refused"),
+    [
+        ([remove_book], None, False),
+        ([add_book], None, False),
+        ([clear_author, remove_book], None, False),
+        ([remove_book], add_book, False),
+        ([add_book], remove_book, False),
+        ([lambda root: root.books.declare(key="n")], None, False),
+        ([lambda root: root.books.declare(key="n")], add_book, True),
+        ([remove_book], index_sizes, True),
+        ([remove_book], lambda root: add_book(root, title="book 1"), True),
+        ([remove_book], lambda root: root.authors.remove("ada"), True),
+        ([clear_author], lambda root: root.authors.remove("ada"), True),
+    ],
+)
+def test_an_undo_on_another_storage_is_right_or_refused(tmp_path, undone, later, is_refused):
+    with open_database(FileStorage(str(tmp_path / "Data.fs"))) as db:
+        with db.transaction() as connection:
+            authors = connection.root.authors = Collection(Thing, key="name")
+            ada = authors.add(Thing(name="ada"))
+            books = Collection(Thing, key="n", unique=["title"], indexes=["author"], protects=["author"])
+            connection.root.books = books
+            books.update(Thing(n=n, title=f"book {n}", size=1, author=ada if n == 1 else None) for n in range(4))
+        tids = []
+        for change in undone:
+            db.run(lambda connection, change=change: change(connection.root))
+            tids.insert(0, db.storage.lastTransaction())
+        if later is not None:
+            db.run(lambda connection: later(connection.root))
+        if later is index_sizes:
+            db.run(lambda connection: connection.root.books.rebuild())
+        last_tid = db.storage.lastTransaction()
+        with pytest.raises(UndoError) if is_refused else nullcontext():
+            db.undo(*tids)
+        assert (db.storage.lastTransaction() == last_tid) == is_refused
+        assert db.run(lambda connection: connection.root.books.check()) == []
