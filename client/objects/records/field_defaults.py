@@ -23,6 +23,8 @@ from raftstorage.client.zodb.pickles import Pickler
 
 #: A factory varies if this number of calls have different results, or if it names a clock, which changes slowly.
 FACTORY_SAMPLES, CLOCK_NAMES = 20, frozenset({"now", "utcnow", "today", "localtime", "gmtime", "strftime"})
+#: In pure Python, an object without an oid does not report its changes to its jar.
+_IS_PURE_PYTHON = hasattr(Persistent, "_Persistent__jar")
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
 
@@ -56,14 +58,18 @@ def _default_factories(cls: type) -> dict[str, Callable[[], Any]]:
 
 @lru_cache(1024)
 def _is_constant(cls: type, name: str) -> bool:
-    """Return whether a field's factory always has the same value. If not, reading a missing value will raise."""
+    """Return whether a field's default is constant and its changes are seen. If not, reading it will raise."""
     make = _default_factories(cls)[name]
     names = {getattr(make, "__name__", ""), *getattr(getattr(make, "__code__", None), "co_names", ())}
-    first = _inspect(make())[0]
-    if names.isdisjoint(CLOCK_NAMES) and all(_inspect(make())[0] == first for _ in range(FACTORY_SAMPLES)):
+    first, parts = _inspect(make())
+    if parts and _IS_PURE_PYTHON:
+        reason = "cannot be tracked without the C extension of `persistent`"
+    elif names.isdisjoint(CLOCK_NAMES) and all(_inspect(make())[0] == first for _ in range(FACTORY_SAMPLES)):
         return True
+    else:
+        reason = "would give it another value at each load"
     if not hasattr(cls, name):
-        setattr(cls, name, _MissingField(f"{cls.__name__}.{name}"))
+        setattr(cls, name, _MissingField(f"{cls.__name__}.{name}", reason))
     return False
 
 
@@ -71,11 +77,12 @@ class _MissingField(NamedTuple):
     """A descriptor that explains why an object lacks a field. Any stored value takes precedence."""
 
     name: str
+    reason: str
 
     def __get__(self, obj: object, cls: object = None) -> NoReturn:
         raise AttributeError(
-            f"the object was stored without {self.name}, whose default_factory would give it another value at "
-            "each load. Set the attribute in a migration step"
+            f"the object was stored without {self.name}, whose default_factory {self.reason}. "
+            "Set the attribute in a migration step"
         )
 
 

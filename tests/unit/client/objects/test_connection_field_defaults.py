@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from itertools import count
@@ -181,3 +184,23 @@ def test_a_default_that_varies_needs_a_migration(monkeypatch, factory):
         garage._p_deactivate()
         assert garage.id == value
         assert cls().id is not None
+
+
+def test_pure_python_refuses_a_default_whose_changes_it_would_lose():
+    script = """
+import dataclasses, persistent.list, raftstorage.client
+
+@dataclasses.dataclass(eq=False)
+class Shelf(persistent.Persistent):
+    books: list = dataclasses.field(default_factory=persistent.list.PersistentList)
+
+with raftstorage.client.open("memory:") as db:
+    db.run(lambda connection: setattr(connection.root, "shelf", Shelf.__new__(Shelf)))
+    with db.transaction() as connection:
+        connection.root.shelf._p_invalidate()
+        connection.root.shelf.books.append(1)
+"""
+    environment = os.environ | {"PURE_PYTHON": "1"}
+    done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True)
+    assert "AttributeError" in done.stderr
+    assert "C extension" in done.stderr
