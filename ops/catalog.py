@@ -50,7 +50,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "pack": CommandEntry("pack:pack", "Remove old revisions and unreferenced objects."),
         "blobs": CommandEntry("blobs:blobs_app", "Offload old blobs to an object store, and verify them there."),
         "keep-garbage": CommandEntry("pack:keep_garbage", "Make packs keep unreferenced objects."),
-        "unsubscribe": CommandEntry("sites:unsubscribe", "Unregister a backup or a secondary site."),
+        "unsubscribe": CommandEntry("unsubscribe:unsubscribe", "Unregister a backup or a secondary site."),
         "certs": CommandEntry("certs:certs_app", "Issue and revoke TLS certificates and tokens."),
     },
     "Disaster recovery": {

@@ -8,9 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
 
 import typer
-from raftstorage.ops.arguments.help import simplify_help
 from raftstorage.ops.catalog import COMMANDS, EXAMPLES, SECTIONS
-from raftstorage.proto import SOFTWARE_VERSION
 from typer.core import TyperGroup
 
 # Use the system resolver, so that mDNS and NIS names work too. gRPC reads this variable on its first call.
@@ -31,6 +29,7 @@ def _load_command(name: str) -> Any:
     module, _, attribute = COMMANDS[name].target.partition(":")
     target = getattr(importlib.import_module(f"raftstorage.ops.commands.{module}"), attribute)
     from raftstorage.ops.arguments.database import DatabaseCommand
+    from raftstorage.ops.arguments.help import simplify_help
 
     parent = typer.Typer(rich_markup_mode=None)
     if not isinstance(target, typer.Typer):
@@ -87,6 +86,8 @@ class _MainGroup(TyperGroup):
 
 def _print_version(is_requested: bool) -> None:
     if is_requested:
+        from raftstorage.proto import SOFTWARE_VERSION
+
         typer.echo(f"raftstorage {SOFTWARE_VERSION}")
         raise typer.Exit
 

@@ -5,17 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, duration_option
-from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, require_existing
 from raftstorage.ops.output.errors import CommandError
@@ -24,7 +21,6 @@ from raftstorage.ops.output.terminal import cli_command, echo, print_json, print
 from raftstorage.ops.supervision import report_pass, report_progress
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.ops.tier.errors import NodeCannotRead, TierError
-from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, PassResult, Settings
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.ops.tier.sweep import count_unused
 from raftstorage.ops.tier.verify import Defect, Verification
@@ -34,6 +30,11 @@ from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.util.text import format_count, format_size, parse_size
+
+# The offloader and the backup reader import ZODB, which `verify` and `adopt` do not need.
+if TYPE_CHECKING:
+    from raftstorage.client.backup.manifest import Archive
+    from raftstorage.ops.tier.offloader import PassResult
 
 #: The text output lists at most this many objects; `--json` has all of them.
 MAX_LISTED_OBJECTS = 20
@@ -118,6 +119,8 @@ def offload(
     at least --grace apart, have found it unused. Without --follow, the command makes one sweep and one pass. A
     duration without a unit is in days. Run one offloader per cluster: a later one stops the earlier one.
     """
+    from raftstorage.ops.tier.offloader import DAY_SECONDS, Offloader, Settings
+
     if follow and dry_run:
         raise CommandError("--dry-run cannot be combined with --follow", 2)
     settings = Settings(after * DAY_SECONDS, min_size, grace * DAY_SECONDS, sweep_every * DAY_SECONDS, again)
@@ -299,6 +302,8 @@ def _open_backups(
     locations: Sequence[str], cluster: Cluster, defects: Sequence[Defect], wait_timeout: float
 ) -> dict[str, list[Archive]]:
     """Open the backups that may have the defective blobs, by the folder of their database."""
+    from raftstorage.client.backup.locations import open_store
+    from raftstorage.ops.backups.backup_set import BackupSet
     from raftstorage.ops.tier.repair import find_backups
 
     sets = [BackupSet(open_store(each)) for each in locations if defects]

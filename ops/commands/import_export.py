@@ -21,6 +21,7 @@ from raftstorage.ops.arguments.options import (
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError, require_zodb
+from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto.tids import TIME_FORMAT_HELP, Z64, parse_point_in_time
@@ -81,7 +82,6 @@ def import_(
     status is then 3.
     """
     require_zodb("raftstorage import")
-    from raftstorage.ops.output.progress import ProgressBars
     from raftstorage.ops.transfer.copy import copy
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
 
@@ -133,7 +133,6 @@ def export(
 ) -> None:
     """Export the database to a Data.fs or another storage, or update an earlier export with new transactions."""
     require_zodb("raftstorage export")
-    from raftstorage.ops.output.progress import ProgressBars
     from raftstorage.ops.transfer.copy import copy
     from raftstorage.ops.transfer.datafs_writer import open_target
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint

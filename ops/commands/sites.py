@@ -10,11 +10,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 from raftstorage.client import ClusterError
-from raftstorage.client.cluster import admin
+from raftstorage.client.backup.keys import InvalidKeyFile
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.stores import BackupError, KeyMismatch
+from raftstorage.client.cluster import Cluster, admin
+from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import FillState, read_fill_state
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
@@ -25,13 +30,26 @@ from raftstorage.ops.arguments.options import (
     ChangedDatabaseOption,
     ClusterTimeout,
     JsonOption,
-    LeaderTimeout,
     timeout_option,
 )
-from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.connect.storages import ClusterConnections, check_addresses, normalize_site
 from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
-from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
+from raftstorage.ops.output.terminal import cli_command, echo, print_json
+from raftstorage.ops.sites.decision import Decision, decide_promotion
+from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, describe_distrust, find_primary
+from raftstorage.ops.sites.follow_all import ClusterFollower
+from raftstorage.ops.sites.pairing import SiteCatalog
+from raftstorage.ops.sites.promote import CatchUpFailed, force_promote, new_takeover_id, switch_over
+from raftstorage.ops.sites.promote_all import ClusterPromotion
+from raftstorage.ops.sites.replicator import (
+    EXPECTED_ERRORS,
+    Replicator,
+    fence_old_primary,
+    reserve_as_secondary,
+    switch_source,
+)
+from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.addresses import split_database
 from raftstorage.proto.databases import is_default_name
@@ -40,9 +58,6 @@ from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.storage_pb2 import Stand, Standing
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
 from raftstorage.proto.transport.tls import client_access
-
-if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
 
 #: Connects to the other site. Raises ClusterError if it is unreachable.
 ConnectToOtherSite = Callable[[], "Cluster"]
@@ -105,8 +120,6 @@ def promote(
         promote_database = partial(_promote_database, force=without_answer, gone=gone)
         try:
             if all_:
-                from raftstorage.ops.sites.promote_all import ClusterPromotion
-
                 promotion = ClusterPromotion(clusters, addresses, site, site_tls, wait_timeout)
                 result = promotion.run(promote_database, force=without_answer, gone=gone)
             else:
@@ -122,8 +135,6 @@ def promote(
 
 def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: bool, gone: bool) -> None:
     """Take the next step that the site role of one database calls for. `site` is --site, and may be empty."""
-    from raftstorage.ops.sites.fencing import describe_distrust
-
     try:
         standing = admin.get_site_role(cluster)
     except ClusterError as error:
@@ -179,9 +190,6 @@ def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) 
 
 def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Connect, *, force: bool) -> None:
     """Make a fenced former primary accept writes again. Without `force`, explain the alternatives instead."""
-    from raftstorage.ops.sites.fencing import find_primary
-    from raftstorage.ops.sites.promote import force_promote
-
     site = find_primary(standing.site, connect).address
     if not force:
         back = (
@@ -200,11 +208,6 @@ def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Conn
 
 def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes, *, force: bool) -> bytes:
     """Replicate the remaining transactions from the backup, and return the replication id to use from now on."""
-    from raftstorage.client.backup.keys import InvalidKeyFile
-    from raftstorage.client.backup.stores import KeyMismatch
-    from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, Replicator
-    from raftstorage.ops.sites.sources import open_backup_source
-
     try:
         follower = Replicator(open_backup_source(backup), cluster, backup)
         following = follower.begin(following)
@@ -235,11 +238,6 @@ def _promote_secondary(
     `following` is the replication id that this cluster had when the command started. `connect` is used to find the
     primary site if `site` is not the primary.
     """
-    from raftstorage.ops.sites.decision import Decision, decide_promotion
-    from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, find_primary
-    from raftstorage.ops.sites.promote import CatchUpFailed, new_takeover_id, switch_over
-    from raftstorage.ops.sites.replicator import switch_source
-
     takeover = new_takeover_id()
     try:
         source = other()
@@ -317,8 +315,6 @@ def _force_failover(
     is_source: bool,
 ) -> None:
     """Promote by force. `is_source` is False if `site` is not the site that this cluster replicates from."""
-    from raftstorage.ops.sites.promote import force_promote
-
     standing = force_promote(cluster, takeover, site, following)
     if standing.common == Z64:
         echo(f"this cluster accepts writes, but is empty: nothing was replicated from {_describe_site(site)}")
@@ -339,10 +335,6 @@ def _fence_old_primary(
     cluster: Cluster, other: ConnectToOtherSite, site: str, standing: Standing, *, gone: bool
 ) -> None:
     """Fence the old primary site after a forced failover, or with `gone` record that it will never run again."""
-    from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
-    from raftstorage.ops.sites.fencing import NotPrimary
-    from raftstorage.ops.sites.replicator import fence_old_primary
-
     if gone:
         set_site_role(cluster, Stand(told=standing.takeover))
         echo(f"{_describe_site(site)} will not be fenced: make sure that it never runs again")
@@ -475,10 +467,6 @@ def follow(
         _warn_of_backup_set(site)
         follow_database(site, to, is_wanted)
         return
-    from raftstorage.client.cluster.catalog import Catalog
-    from raftstorage.ops.sites.follow_all import ClusterFollower
-    from raftstorage.ops.sites.pairing import SiteCatalog
-
     for each in (to,) if is_backup(site) else (site, to):
         require_whole_cluster(each)
     connect = partial(_connect_briefly, None, wait_timeout)
@@ -496,10 +484,6 @@ def follow(
 
 
 def _warn_of_backup_set(site: str) -> None:
-    from raftstorage.client.backup.locations import open_store
-    from raftstorage.client.backup.stores import BackupError
-    from raftstorage.ops.backups.backup_set import is_backup_set
-
     with suppress(BackupError):  # the replicator reports a store that cannot be read
         if is_backup(site) and is_backup_set(open_store(site.removeprefix(BACKUP_PREFIX))):
             echo("warning: replicating only the default database. For the others, use --all", err=True)
@@ -522,10 +506,6 @@ def _follow_database(
     describe_problem: Callable[[], str] = str,
 ) -> None:
     """Replicate one database for as long as `is_wanted` returns True."""
-    from raftstorage.client.cluster import Cluster
-    from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
-    from raftstorage.ops.sites.sources import open_backup_source
-
     name, reach = "raftstorage follow", partial(_connect_briefly, site_tls, wait_timeout)
 
     def follow_until_replaced(cluster: Cluster, *, waits: bool) -> None:
@@ -550,36 +530,3 @@ def _follow_database(
         follow_until_replaced(cluster, waits=bool(beside))
         while is_wanted():
             follow_until_replaced(cluster, waits=True)
-
-
-@cli_command
-def unsubscribe(
-    copy: Annotated[
-        str,
-        typer.Argument(
-            metavar="SUBSCRIBER", help="The subscriber's name, as shown by `raftstorage status`, or its location."
-        ),
-    ],
-    addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
-    timeout: LeaderTimeout = 30.0,
-    as_json: JsonOption = False,
-) -> None:
-    """Unregister a backup or secondary site that is no longer maintained, so that packs stop waiting for it.
-
-    The location of a backup of all databases is unregistered from all of them.
-    """
-    from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers
-
-    try:
-        subscribers = list_subscribers(addresses, timeout)
-        selected, related = select_subscribers(subscribers, copy, addresses)
-        for each in selected:
-            with open_cluster(each.database, "unsubscribe", timeout) as cluster:
-                admin.unsubscribe(cluster, each.name)
-    except ClusterError as error:
-        raise CommandError(str(error)) from None
-    names = [each.name for each in selected]
-    text = "\n".join(f"packs no longer wait for {name}" for name in names)
-    print_result(text, {"unsubscribed": names[0], "subscribers": names}, as_json)
-    for each in related:
-        echo(f"warning: packs of {each.database} still wait for {each.name}", err=True)
