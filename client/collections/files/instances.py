@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Mapping, MutableMapping, MutableSequence, MutableSet, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet, Set
 from functools import partial
 from typing import Any, get_origin
 
@@ -40,7 +40,11 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
         factory: Any = get_origin(field.default_factory) or field.default_factory
         if field.name in arguments and factory in (PersistentList, PersistentMapping):
             arguments[field.name] = _conform(arguments[field.name], factory())  # the annotation may say `list`
+    embedded = list(_list_embedded_fields(arguments.values()))
     made = cls.__new__(cls) if missing else cls(**arguments)
+    for obj, name, old in embedded:
+        if getattr(obj, name, None) not in (old, made):  # a dump's value would be converted a second time
+            raise ValueError(f"{cls.__name__}() changes {type(obj).__name__}.{name} in place: change a copy")
     state = getattr(made, "__dict__", {})
     for name, value in values.items():
         held = state[name] if name in state else getattr(made, name, _MISSING) if is_slot(cls, name) else _MISSING
@@ -63,6 +67,17 @@ def _copy_containers(value: Any) -> Any:
         return cls({key: _copy_containers(each) for key, each in value.items()})
     is_copied = cls in (list, set, tuple, PersistentList) and getattr(value, "_p_oid", None) is None
     return cls(map(_copy_containers, value)) if is_copied else value
+
+
+def _list_embedded_fields(values: Iterable[Any], *owners: int) -> Iterator[tuple[Any, str, Any]]:
+    """Yield each new dataclass instance in `values`, at any depth, with a field's name and a copy of its value."""
+    for value in (each for each in values if type(each) is not str and getattr(each, "_p_oid", None) is None):
+        if dataclasses.is_dataclass(value) and id(value) not in owners:
+            fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+            yield from ((value, name, _copy_containers(each)) for name, each in fields.items())
+            yield from _list_embedded_fields(fields.values(), *owners, id(value))
+        elif isinstance(value, Mapping | tuple) or _has_items(value):
+            yield from _list_embedded_fields(value.values() if isinstance(value, Mapping) else value, *owners)
 
 
 def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -> None:

@@ -7,6 +7,7 @@ declared type, or the load is refused. Each cell states its outcome: RIGHT, or t
 import io
 import pickle
 from collections import OrderedDict, namedtuple
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -261,6 +262,31 @@ def test_a_constructor_does_not_change_a_stored_container_twice(connection, file
     assert type(target[1].by_day) is PersistentMapping
 
 
+@dataclass
+class Stamp:
+    count: int
+    notes: list[str]
+
+
+@dataclass(eq=False)
+class Stamping(Persistent):
+    number: int
+    stamps: dict[str, list[Stamp]]
+
+    def __post_init__(self):
+        (stamp,) = self.stamps["first"]
+        stamp.count += self.number == 1
+        stamp.notes += ["created"] * (self.number == 2)
+
+
+@pytest.mark.parametrize("number", [0, 1, 2])
+def test_a_constructor_does_not_change_an_embedded_dataclass_twice(connection, file_format, number):
+    source, target = store(connection, [Stamping(number, {"first": [Stamp(0, [])]})])
+    with pytest.raises(InvalidFile, match=r"changes Stamp\.\w+ in place") if number else nullcontext():
+        reload(source, target, file_format)
+    assert [each.stamps for each in target] == ([] if number else [source[0].stamps])
+
+
 class Cached(Thing):
     label = cached_property(lambda self: "computed")
 
@@ -283,6 +309,14 @@ def test_an_attribute_that_only_some_members_store_is_not_cleared(connection, fi
     else:
         with pytest.raises(InvalidFile, match="row 3: label is computed"):
             load()
+
+
+def test_an_empty_cell_does_not_reach_a_declared_setter(connection):
+    source, _ = store(connection, [Overriding(number=1), Overriding(number=2)])
+    source[1].number, vars(source[1])["label"] = 1, "stored before the class had the property"
+    with pytest.raises(InvalidFile, match="row 2: label is computed"):
+        load_csv(source, io.StringIO("number,label\n2,\n"), update=True, types={"number": int, "label": str})
+    assert "cleared" not in vars(source[2])
 
 
 def test_two_spellings_of_one_key_in_a_mapping_are_refused(connection):
