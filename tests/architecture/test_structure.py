@@ -308,3 +308,13 @@ def test_test_modules_are_not_imported() -> None:
             if name.startswith("tests.") and ".test_" in name:
                 imports.add((str(path.relative_to(ROOT)), name))
     assert imports == set()
+
+
+def test_the_code_map_names_existing_files() -> None:
+    overview, _, features = (ROOT / "docs/internals/code-map.md").read_text().partition("## Features")
+    paths = re.findall(rf"`((?:{'|'.join(TOP_PACKAGES)})/[\w./]+)`", overview)
+    for row in re.findall(r"^\| (?!Feature).*", features, re.MULTILINE):
+        for part, cell in zip(("client", "node", "ops"), row.split("|")[2:-1], strict=True):
+            paths += [f"{part}/{name}" for name in re.findall("`(.*?)`", cell)]
+    assert len(paths) > 100
+    assert [path for path in paths if not (ROOT / path).exists()] == []
