@@ -20,7 +20,7 @@ from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
 from raftstorage.ops.backups.job import FilesLost, open_backup_job
 from raftstorage.ops.backups.prune import parse_retention
 from raftstorage.ops.backups.writer import Progress
-from raftstorage.ops.commands import backup_all as all_databases
+from raftstorage.ops.commands import backup_all
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import ProgressBars
@@ -111,7 +111,7 @@ def make(
     expected = every if follow and not expect_every else expect_every
     if all_:
         interval = every if follow else None
-        all_databases.back_up(
+        backup_all.back_up(
             place,
             from_,
             wait_timeout,
@@ -163,8 +163,8 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
     The exit status is then 1.
     """
-    if backups := all_databases.open_set(place):
-        _print_outcome(all_databases.list_points(backups, as_json=as_json), as_json)
+    if backups := backup_all.open_set(place):
+        _print_outcome(backup_all.list_points(backups, as_json=as_json), as_json)
     else:
         _print_outcome(single.list_points(single.open_archive(place), as_json=as_json), as_json)
 
@@ -177,8 +177,8 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 
     Exits with status 1 if a problem is found.
     """
-    if backups := all_databases.open_set(place):
-        _print_outcome(all_databases.verify(backups), as_json)
+    if backups := backup_all.open_set(place):
+        _print_outcome(backup_all.verify(backups), as_json)
     else:
         _print_outcome(single.verify_archive(single.open_archive(place)), as_json)
 
@@ -206,8 +206,8 @@ def try_(
     """
     if from_:
         check_addresses(from_)
-    if all_ or all_databases.open_set(place):
-        _print_outcome(all_databases.try_restore(place, from_, wait_timeout), as_json)
+    if all_ or backup_all.open_set(place):
+        _print_outcome(backup_all.try_restore(place, from_, wait_timeout), as_json)
     else:
         with single.try_restore(place, from_, wait_timeout) as outcome:
             _print_outcome(outcome, as_json)
@@ -242,8 +242,8 @@ def prune(
             f"Prune {enclosing} instead",
             2,
         )
-    if backups := all_databases.open_set(place):
-        _print_outcome(all_databases.prune(backups, rules, dry_run=dry_run, as_json=as_json), as_json)
+    if backups := backup_all.open_set(place):
+        _print_outcome(backup_all.prune(backups, rules, dry_run=dry_run, as_json=as_json), as_json)
     elif dry_run:
         _print_outcome(single.describe_preview(prune_module.preview(single.open_archive(place), rules)), as_json)
     else:
