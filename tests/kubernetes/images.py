@@ -9,8 +9,10 @@ import sys
 import tempfile
 from pathlib import Path
 
+from raftstorage.proto import SOFTWARE_VERSION
+
 ROOT = Path(__file__).parents[2]
-NAME = "docker.io/library/raftstorage:0.3.0"
+NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 PLONE_NAME = "docker.io/library/plone-site:1"
 PLONE = ROOT / "helm" / "examples" / "plone"
 #: The commit of the release from which the check `upgrade` starts, and the tag of its image.

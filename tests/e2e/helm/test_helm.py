@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.auth import role_uri
 
 from tests.e2e.charts import (
@@ -191,7 +192,12 @@ def test_another_chart_may_depend_on_it(helm: str, tmp_path: Path) -> None:
     """helm includes a subchart's `condition` key and the global values in the subchart's values."""
     chart = tmp_path / "site"
     shutil.copytree(CHART, chart / "charts" / "raftstorage")
-    needed = {"name": "raftstorage", "version": "0.3.0", "condition": "raftstorage.enabled", "tags": ["database"]}
+    needed = {
+        "name": "raftstorage",
+        "version": SOFTWARE_VERSION,
+        "condition": "raftstorage.enabled",
+        "tags": ["database"],
+    }
     about = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": [needed]}
     (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
     openshift = dict.fromkeys(("runAsUser", "runAsGroup", "fsGroup"), "")  # Helm 4 ignores null in this file
@@ -215,7 +221,7 @@ def test_another_chart_may_depend_on_it(helm: str, tmp_path: Path) -> None:
         (["digest=DIGEST", "tag=1.2", "repository=r.example:5000/a/b"], "r.example:5000/a/b@DIGEST"),
         (["repository=r.example:5000/a/b@DIGEST"], "r.example:5000/a/b@DIGEST"),
         (["tag=1.2@DIGEST"], "raftstorage:1.2@DIGEST"),
-        (["repository=r.example/a__b"], "r.example/a__b:0.3.0"),
+        (["repository=r.example/a__b"], f"r.example/a__b:{SOFTWARE_VERSION}"),
     ],
     ids=str,
 )

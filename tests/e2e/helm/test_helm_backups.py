@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from raftstorage.proto import SOFTWARE_VERSION
 
 from tests.e2e.charts import CHART, one, parse, pods_of, template
 from tests.e2e.kubelet import Kubelet
@@ -122,7 +123,7 @@ def test_each_cluster_of_a_release_has_its_own_continuous_backup(helm: str, tmp_
     names = ["orders", "stock" * 8]
     chart = tmp_path / "site"
     shutil.copytree(CHART, chart / "charts" / "raftstorage")
-    needed = [{"name": "raftstorage", "version": "0.3.0", "alias": name} for name in names]
+    needed = [{"name": "raftstorage", "version": SOFTWARE_VERSION, "alias": name} for name in names]
     about = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": needed}
     (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
     sets = [f"{name}.backup.{each}" for name in names for each in ("to=s3://ours", "follow=true")]

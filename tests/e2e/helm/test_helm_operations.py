@@ -13,6 +13,7 @@ import yaml
 from raftstorage.ops.drills.kubernetes import Release, parse_target
 from raftstorage.ops.drills.kubernetes_api import KubeApi
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto import SOFTWARE_VERSION
 
 from tests.e2e.api_server import ApiServer, Object
 from tests.e2e.charts import CHART, Manifests, notes, one, parse, pods_of, run, template
@@ -171,7 +172,7 @@ def test_drill_targets_one_of_several_clusters_in_a_release(helm: str, tmp_path:
     names = ["orders", "stock"]
     chart = tmp_path / "site"
     shutil.copytree(CHART, chart / "charts" / "raftstorage")
-    needed = [{"name": "raftstorage", "version": "0.3.0", "alias": name} for name in names]
+    needed = [{"name": "raftstorage", "version": SOFTWARE_VERSION, "alias": name} for name in names]
     about = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": needed}
     (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
     manifests = parse(template(helm, [f"{name}.drill.enabled=true" for name in names], chart=chart))
