@@ -42,7 +42,7 @@ from raftstorage.node.wal import WalError
 from raftstorage.proto.auth import TokenError
 from raftstorage.proto.settings.node_command import node_command
 from raftstorage.proto.settings.node_flags import NodeFlags
-from raftstorage.proto.settings.node_settings import SettingsError, apply_settings, expand_units
+from raftstorage.proto.settings.node_settings import SettingsError, apply_settings
 from raftstorage.proto.transport.tls import TlsError
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
@@ -166,7 +166,7 @@ def main(arguments: Sequence[str]) -> int:
             command, name, words = node_command(), "python -m raftstorage.node", list(arguments)
             if not {"--help", "-h"} & set(words):
                 words = apply_settings(words, os.environ)
-        status = command.main(expand_units(words), prog_name=name, standalone_mode=False)
+        status = command.main(words, prog_name=name, standalone_mode=False)
         if isinstance(status, NodeFlags):
             _run(status)
     except (_UsageError, OptionError, SettingsError, TlsError, TokenError) as error:

@@ -5,7 +5,7 @@ feature levels and limits (defined here), the formats of tids and records, and a
 the messages over gRPC.
 
 It is also the home of other code that nodes, clients and commands share: `stores` accesses directories and object
-stores, `node_flags` and `node_settings` declare and read a node's options, and `util` has general helpers.
+stores, `settings` declares and reads a node's options, and `util` has general helpers.
 """
 
 #: The release number, for display. A test checks that pyproject.toml, the chart and the image agree with it.

@@ -1,4 +1,4 @@
-"""Commands for secondary sites and other subscribers: `raftstorage promote`, `follow` and `unsubscribe`."""
+"""Commands for secondary sites: `raftstorage promote` and `raftstorage follow`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftstorage unsubscribe`."""
+"""`raftstorage unsubscribe`: unregisters a backup or a secondary site."""
 
 from __future__ import annotations
 

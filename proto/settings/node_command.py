@@ -12,7 +12,7 @@ import typer.main
 from typer.core import TyperCommand
 
 from .node_flags import FLAGS, Flag, Group, NodeFlags, list_flags
-from .node_settings import SettingsError
+from .node_settings import SettingsError, parse_number
 
 _HELP = """Run one RaftStorage node until SIGTERM or SIGINT.
 
@@ -20,6 +20,7 @@ Exit status: 0 clean shutdown; 2 invalid options; 3 corrupt log or database (det
 address in use; 5 the data directory belongs to another node or is lost, copied or locked, or the node was removed
 from the cluster; 6 could not join a cluster; 70 a write or fsync failed, or the disk is full.
 """
+_HELP_ROW = ("-h, --help", "Show this message and exit.")
 
 
 class NodeCommand(TyperCommand):
@@ -30,8 +31,9 @@ class NodeCommand(TyperCommand):
     def format_options(self, ctx: Any, formatter: Any) -> None:
         for group in Group:
             if group not in self.hidden_groups:
+                rows = [_describe_flag(flag) for flag in list_flags(group)]
                 with formatter.section(group.value):
-                    formatter.write_dl([_describe_flag(flag) for flag in list_flags(group)])
+                    formatter.write_dl([*rows, _HELP_ROW] if group is Group.GENERAL else rows)
 
 
 def _describe_flag(flag: Flag) -> tuple[str, str]:
@@ -58,7 +60,9 @@ def node_command() -> Any:
 
 
 def _declare_parameter(name: str, flag: Flag) -> inspect.Parameter:
-    kind: Any = list[str] if flag.is_repeatable else Path if flag.metavar == "PATH" else type(flag.default)
+    kind: Any = (
+        list[str] if flag.is_repeatable else Path if flag.metavar == "PATH" else str if flag.metavar else bool
+    )
     option = typer.Option(flag.name, help=flag.help, hidden=flag.group is Group.TESTS)
     default = inspect.Parameter.empty if name == "directory" else None if flag.metavar else False
     annotation = Annotated[kind if default is not None else kind | None, option]  # type: ignore[valid-type]
@@ -76,7 +80,10 @@ def _convert_value(name: str, value: Any) -> Any:
         return flag.default
     if flag.is_repeatable:
         return tuple(word.strip() for item in value for word in item.strip(", ").split(","))
-    return value if flag.unit == 1 else value * flag.unit
+    try:
+        return parse_number(flag, value) * flag.unit if flag.is_number else value
+    except ValueError as error:
+        raise SettingsError(f"{flag.name}: {error}") from None
 
 
 def parse_members(items: Sequence[str]) -> dict[int, str]:

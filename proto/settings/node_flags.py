@@ -70,6 +70,10 @@ class Flag(NamedTuple):
         return isinstance(self.default, tuple)
 
     @property
+    def is_number(self) -> bool:
+        return type(self.default) in (int, float)
+
+    @property
     def default_text(self) -> str:
         """The default as a user would write it, or "" if the option is off by default."""
         if not (self.default and self.metavar):

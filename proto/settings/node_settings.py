@@ -21,8 +21,8 @@ from .node_flags import FLAGS, Flag, Group
 VARIABLE_PREFIX = "RAFTSTORAGE_NODE_"
 CONFIG_FLAG, CHECK_FLAG = "--config", "--check"
 
-#: Parsers for option values with units, keyed by the suffix of the option name.
-_UNIT_PARSERS: dict[str, Callable[[str], float]] = {"-bytes": parse_size, "-seconds": parse_duration}
+#: Parsers for option values with units, by placeholder.
+_UNIT_PARSERS: dict[str, Callable[[str], float]] = {"SIZE": parse_size, "DURATION": parse_duration}
 #: Matches the variables that Kubernetes sets for a Service whose name starts with `raftstorage-node`.
 _SERVICE_VARIABLE = re.compile(r"_(SERVICE_HOST|PORT)(_|$)")
 #: The options that a file or a variable can set, by flag.
@@ -67,32 +67,17 @@ def find_values(flag: str, arguments: Sequence[str]) -> list[str]:
     return values
 
 
-def expand_units(arguments: Sequence[str]) -> list[str]:
-    """Return the arguments with sizes and durations, such as 128M and 1d, converted to plain numbers.
-
-    Raises SettingsError if a value cannot be parsed.
-    """
-    expanded = list(arguments)
-    for position, word in enumerate(arguments):
-        name, equals, value = word.partition("=")
-        if not name.startswith("--") or (not equals and position + 1 == len(arguments)):
-            continue
-        try:
-            if equals:
-                expanded[position] = f"{name}={_expand_unit(name, value)}"
-            elif name.endswith(tuple(_UNIT_PARSERS)):
-                expanded[position + 1] = _expand_unit(name, arguments[position + 1])
-        except ValueError as error:
-            raise SettingsError(f"{name}: {error}") from None
-    return expanded
-
-
-def _expand_unit(flag: str, text: str) -> str:
-    for suffix, parse in _UNIT_PARSERS.items():
-        if flag.endswith(suffix):
-            number = parse(text)
-            return str(int(number) if number == int(number) else number)
-    return text
+def parse_number(flag: Flag, text: str) -> float:
+    """Parse the value of a numeric option. A size or a duration may have a unit. Raises ValueError."""
+    if flag.metavar in _UNIT_PARSERS:
+        number = _UNIT_PARSERS[flag.metavar](text)
+        if isinstance(flag.default, float):
+            return number
+        if number == int(number):
+            return int(number)
+    elif re.fullmatch(r"[+-]?\d+(_\d+)*", text.strip()):
+        return int(text)
+    raise ValueError(f"expected a whole number, not {text!r}")
 
 
 def apply_settings(arguments: Sequence[str], environ: Mapping[str, str]) -> list[str]:
@@ -243,7 +228,7 @@ def _to_flags(option: Flag, value: object, base: Path) -> list[str]:
         return [f"{flag}={word}" for item in items for word in str(item).replace(",", " ").split()]
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise ValueError(f"expected one string or number, not {value!r}")
-    text = _expand_unit(flag, str(value).strip())
+    text = str(value).strip()
     if not text:
         return []
     if flag in _PATH_FLAGS:
@@ -252,6 +237,6 @@ def _to_flags(option: Flag, value: object, base: Path) -> list[str]:
         return [f"{flag}={_resolve_location(text, base)}"]
     if flag == "--follow" and (location := backup_location(text)):
         return [f"{flag}={BACKUP_PREFIX}{_resolve_location(location, base)}"]
-    if type(option.default) is int and not re.fullmatch(r"[+-]?\d+", text):
-        raise ValueError(f"expected a whole number, not {value!r}")
+    if option.is_number:
+        parse_number(option, text)  # here, an error can name the line or the variable
     return [f"{flag}={text}"]

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 from raftstorage.node.main import EXIT_OPTIONS, main
-from raftstorage.proto.settings.node_settings import expand_units
+from raftstorage.proto.settings.node_command import node_command
 
 
 def test_sizes_and_durations_may_have_units() -> None:
-    argv = "--max-record-bytes 128M --max-blob-bytes=2GB --id 1 --log-keep-seconds 1d --join-seconds=5ms --ask"
-    plain = "--max-record-bytes 134217728 --max-blob-bytes=2147483648 --id 1 --log-keep-seconds 86400"
-    assert expand_units(argv.split()) == [*plain.split(), "--join-seconds=0.005", "--ask"]
-    assert expand_units(["--max-blob-bytes"]) == ["--max-blob-bytes"]
+    argv = "--max-record-bytes 128M --max-blob-bytes=2GB --cache-mib 8 --log-keep-seconds 1d --join-seconds=5ms"
+    flags = node_command().main(["--dir=d", *argv.split()], standalone_mode=False)
+    assert (flags.max_record_bytes, flags.max_blob_bytes, flags.cache_bytes) == (128 << 20, 2 << 30, 8 << 20)
+    assert (flags.log_keep_seconds, flags.join_seconds) == (86_400, 0.005)
 
 
 def test_an_invalid_size_is_rejected_with_the_expected_format(
