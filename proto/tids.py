@@ -90,7 +90,7 @@ def next_tid(tid: bytes) -> bytes:
 
 def previous_tid(tid: bytes) -> bytes:
     """Return the tid before `tid`, or Z64 if `tid` is Z64."""
-    return max(0, int.from_bytes(tid) - 1).to_bytes(8)
+    return ((int.from_bytes(tid) or 1) - 1).to_bytes(8)
 
 
 def _encode_minutes(year: int, month: int, day: int, hour: int, minute: int) -> bytes:

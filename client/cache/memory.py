@@ -102,25 +102,29 @@ def _insert_revision(latest: _Entry, new: _Entry) -> _Entry | None:
     Returns None if `new` was not inserted. If the revision is already cached as current, its `next_serial` is
     updated.
     """
-    revisions = list(_iter_revisions(latest))
+    newer: _Entry | None = None
+    older: _Entry | None = latest
     position = 0
-    while position < len(revisions) and revisions[position].serial > new.serial:
-        position += 1
-    if position < len(revisions) and (same := revisions[position]).serial == new.serial:
-        if same.next_serial is None:
-            same.next_serial = new.next_serial
+    while older is not None and older.serial > new.serial:
+        newer, older, position = older, older.older, position + 1
+    if older is not None and older.serial == new.serial:
+        if older.next_serial is None:
+            older.next_serial = new.next_serial
         return None
     if new.next_serial is None and position:
         return None  # a newer revision is cached, so `new` is no longer current
     if position == MAX_REVISIONS_PER_OBJECT:
         return None
-    new.older = revisions[position] if position < len(revisions) else None
-    if position:
-        revisions[position - 1].older = new
-    revisions.insert(position, new)
-    if len(revisions) > MAX_REVISIONS_PER_OBJECT:
-        revisions[-2].older, revisions[-1].is_unlinked = None, True
-    return revisions[0]
+    new.older, last = older, new
+    if newer is not None:
+        newer.older = new
+    for _ in range(position + 1, MAX_REVISIONS_PER_OBJECT):
+        if last.older is None:
+            break
+        last = last.older
+    if (excess := last.older) is not None:
+        last.older, excess.is_unlinked = None, True
+    return latest if position else new
 
 
 class RecordCache:

@@ -538,12 +538,12 @@ def leader_flow(
             current = call if make_retry is None or holder or not (start_at or attempt) else make_retry()
             attempt += 1
             tried.add(target.address)
-            send: Send | None = Send(target.address, current, attempt)
+            send: Send | None = new_tuple(Send, (target.address, current, attempt))
             wait = min((deadline - clock()) / 2, MAX_DIRECT_WAIT_SECONDS)
             is_overloaded = False
             is_substitute = target.node_id != table.leader_id and not table.can_reach_leader()
             while True:
-                outcome = yield Step(send, max(0.0, wait))
+                outcome = yield new_tuple(Step, (send, max(0.0, wait), False))
                 send, wait = None, min(deadline - clock(), 1.0)
                 if isinstance(outcome, Response) and not outcome.event.HasField("failure"):
                     if outcome.attempt == attempt or outcome.event.HasField("committed"):

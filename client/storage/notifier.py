@@ -23,7 +23,7 @@ class Notifier:
 
         def changed(tid: bytes, changed_oids: Sequence[bytes]) -> None:
             # A changed oid may lie in the part of this client's oid range that is not allocated yet.
-            if max(changed_oids, default=b"") >= oids.next.to_bytes(8):
+            if changed_oids and max(changed_oids) >= oids.next.to_bytes(8):
                 oids.skip_restored(changed_oids)
             notify_cache(tid, changed_oids)
 

@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 
 Fact = TypeVar("Fact")
 
+_method_names: set[str] = set()  # of all `_Method` objects
+
 
 class _Method(Generic[Fact]):
     """A method of ZODB, and how to read a fact from a call of that method.
@@ -42,6 +44,7 @@ class _Method(Generic[Fact]):
         self._read = read
         self._variables = tuple(inspect.signature(read).parameters)
         self._consequence = consequence
+        _method_names.add(name)
         if INSTALLED:
             self.check_installed()
 
@@ -90,10 +93,10 @@ def _find(*methods: _Method[Fact]) -> Fact | None:
     """Return the fact from the innermost call of one of `methods`, or None if there is no such call."""
     frame = sys._getframe(1).f_back
     while frame is not None:
-        name = frame.f_code.co_qualname
-        for method in methods:
-            if name == method.name and frame.f_globals.get("__name__") == method.module:
-                return method.read(frame)
+        if (name := frame.f_code.co_qualname) in _method_names:
+            for method in methods:
+                if name == method.name and frame.f_globals.get("__name__") == method.module:
+                    return method.read(frame)
         frame = frame.f_back
     return None
 

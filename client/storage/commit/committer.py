@@ -128,23 +128,21 @@ class Committer:
         if not self._is_checked:  # registerDB was called only on a wrapper such as DemoStorage
             check_distinct_clusters(self._storage)
             self._is_checked = True
-        phase = self._phase
-        if phase is not None and phase.transaction is transaction:
-            raise POSException.StorageTransactionError("tpc_begin was already called for this transaction")
-        if phase is not None:
+        if (phase := self._phase) is not None:
+            if phase.transaction is transaction:
+                raise POSException.StorageTransactionError("tpc_begin was already called for this transaction")
             check_not_nested(self._owner)
         # `extend` and `map` acquire the lock and record that in one atomic step. An asynchronous exception, such
         # as Ctrl-C, therefore arrives either before the lock is acquired or after `taken` shows that it is.
         taken: list[bool] = []
-        waited = 0.0
         try:
             taken.extend(map(self._commit_lock.acquire, (False,)))
             if not taken[0]:
                 started = time.monotonic()
                 taken.extend(map(self._commit_lock.acquire, (True,)))
                 waited = time.monotonic() - started
-            if waited > LEADER_CHECK_SECONDS:  # the threads ahead may have been waiting for a missing leader
-                self._require_leader(waited)
+                if waited > LEADER_CHECK_SECONDS:  # the threads ahead may have been waiting for a missing leader
+                    self._require_leader(waited)
             if tid or self._is_in_gap:
                 with zodb_errors():
                     self._track_gap(is_packed=status in PACKED_STATUSES)

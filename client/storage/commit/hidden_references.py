@@ -58,7 +58,9 @@ class HiddenReferences:
                 storage.mark_referenced()
 
     def _is_mark_needed(self, storage: Any, caller: str) -> bool:
-        if not self._reason and (reason := self._find_reason(caller)):
+        databases = len(getattr(self._database(), "databases", ()))
+        is_checked = caller in self._searched_in and databases in (0, self._checked_databases)
+        if not (is_checked or self._reason) and (reason := self._find_reason(caller)):
             self._reason = reason
             log.warning(
                 "%s: references from other databases cannot be detected, because %s. %s",

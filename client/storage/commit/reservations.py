@@ -153,7 +153,7 @@ class Reservation:
 
         Call this again before the commit, which may run in another thread than the transaction's `begin`.
         """
-        contender = _current_contender()
+        contender = _register_contender()
         if (held := _held.get(contender)) is None or held.is_expired:
             self._unbind()
             self._contender, _held[contender] = ref(contender), self
@@ -172,6 +172,8 @@ class Reservation:
 _lost: WeakKeyDictionary[object, Attempt] = WeakKeyDictionary()
 _held: WeakKeyDictionary[object, Reservation] = WeakKeyDictionary()
 _observers: dict[object, RequestObserver] = {}
+#: False until either of the weak dictionaries gets an entry. Testing whether they are empty costs several calls.
+_has_contenders = False
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_lost.clear)
     os.register_at_fork(after_in_child=_held.clear)
@@ -180,6 +182,13 @@ if hasattr(os, "register_at_fork"):
 
 def _current_contender() -> object:
     return current_task.get() or threading.current_thread()
+
+
+def _register_contender() -> object:
+    """Return the current contender, which is about to get an entry in `_lost` or `_held`."""
+    global _has_contenders
+    _has_contenders = True
+    return _current_contender()
 
 
 def _is_backing_off(thread: threading.Thread) -> bool:
@@ -198,7 +207,7 @@ def observe_request(observer: RequestObserver | None, expected: Attempt | None) 
         if observer is not None:
             _observers[contender] = observer
         if expected is not None:
-            _lost[contender] = expected._replace(ended_at=time.monotonic())
+            _lost[_register_contender()] = expected._replace(ended_at=time.monotonic())
         yield
     finally:
         _observers.pop(contender, None)
@@ -235,15 +244,16 @@ def begin_commit() -> int:
 
     An earlier conflict is forgotten: if this is its retry, the retry has run without a `begin`.
     """
-    if _lost:
-        _lost.pop(_current_contender(), None)
-    held = _held.get(_current_contender()) if _held else None
+    if not _has_contenders:
+        return LAST_TICKET
+    _lost.pop(contender := _current_contender(), None)
+    held = _held.get(contender)
     return LAST_TICKET if held is None or held.is_expired or not held.ticket else held.ticket
 
 
 def record_lost_attempt(cluster: Cluster, objects: Objects, began_at: float, ended_at: float) -> None:
     """Remember one database's objects of an attempt that ended in a conflict, with those of earlier attempts."""
-    contender = _current_contender()
+    contender = _register_contender()
     if (held := _held.get(contender)) is not None:
         began_at = max(began_at, held.acquired_at)
     seconds = ended_at - began_at
@@ -268,7 +278,7 @@ def reserve_for_retry(cluster: Cluster) -> Reservation | None:
     The first call waits, even if the attempt did not write to `cluster`: a snapshot from before the wait would
     lack a joint commit that the later snapshots have. Release the reservation when the transaction ends.
     """
-    if not (_lost or _held):
+    if not _has_contenders:
         return None
     contender, reservation = _current_contender(), None
     lost, held = _lost.pop(contender, None), _held.get(contender)
@@ -294,7 +304,7 @@ def reserve_for_retry(cluster: Cluster) -> Reservation | None:
 
 def reserve_for_zodb_retry(cluster: Cluster) -> None:
     """Like `reserve_for_retry`, if a ZODB connection is beginning a transaction."""
-    if not (_lost or _held) or ((contender := _current_contender()) not in _lost and contender not in _held):
+    if not _has_contenders or ((contender := _current_contender()) not in _lost and contender not in _held):
         return
     if (beginning := stack.find_beginning_connection()) is None:
         return

@@ -83,16 +83,15 @@ def build_header(transaction: Any, tid: bytes | None, status: str | bytes) -> pb
 
     Raises InvalidRequest if a metadata field is too long.
     """
-    user, description = as_bytes(transaction.user), as_bytes(transaction.description)
+    head = pb.Transaction()
+    head.status = status.encode("latin-1") if isinstance(status, str) else bytes(status)  # as readers decode it
     extension = extension_bytes(transaction)
-    if len(user) + len(description) + len(extension) > MAX_METADATA_BYTES:
+    if transaction.user or transaction.description or extension or tid:
+        user, description = as_bytes(transaction.user), as_bytes(transaction.description)
         for name, text in (("user", user), ("description", description), ("extension", extension)):
             if len(text) > MAX_METADATA_BYTES:
                 of = f"transaction {tid.hex()}: " if tid else ""
                 raise InvalidRequest(f"{of}{name} is longer than {MAX_METADATA_BYTES} bytes")
-    head = pb.Transaction()
-    head.status = status.encode("latin-1") if isinstance(status, str) else bytes(status)  # as readers decode it
-    if user or description or extension or tid:
         head.user, head.description, head.extension, head.tid = user, description, extension, tid or b""
     return head
 
@@ -248,22 +247,18 @@ class ActiveTransaction:
                 self._bytes -= len(record.data)
 
     def _put(self, record: Record) -> None:
-        limits = self._limits
-        size = len(record.data)
-        if limits.max_record_bytes and size > limits.max_record_bytes:
-            whose = self._name if self.restoring else ""
-            raise record_too_large(record.oid, size, limits.max_record_bytes, whose)
-        earlier = self.records.pop(record.oid, None)
-        self._bytes += size - (len(earlier.data) if earlier is not None else 0)
-        if limits.max_transaction_bytes and self._bytes > limits.max_transaction_bytes:
-            objects = len(self.records) + 1
-            raise transaction_too_large(self._name, self._bytes, objects, limits.max_transaction_bytes)
+        limits, records, oid, size = self._limits, self.records, record.oid, len(record.data)
+        if size > limits.max_record_bytes > 0:
+            raise record_too_large(oid, size, limits.max_record_bytes, self._name if self.restoring else "")
+        earlier = records.pop(oid, None)
+        self._bytes = total = self._bytes + size - (0 if earlier is None else len(earlier.data))
+        if total > limits.max_transaction_bytes > 0:
+            raise transaction_too_large(self._name, total, len(records) + 1, limits.max_transaction_bytes)
         if self.blobs is not None:
-            self.blobs.discard(record.oid)
-        self._restored.discard(record.oid)
-        records = self.records
-        records[record.oid] = record
-        if (self._bytes > MAX_MEMORY_BYTES or len(records) > MAX_MEMORY_RECORDS) and type(records) is dict:
+            self.blobs.discard(oid)
+        self._restored.discard(oid)
+        records[oid] = record
+        if (total > MAX_MEMORY_BYTES or len(records) > MAX_MEMORY_RECORDS) and type(records) is dict:
             self.records = SpooledRecords(records.values())
 
     def build_body(self) -> Body:
@@ -362,8 +357,8 @@ class ActiveTransaction:
 
     def _send_vote(self) -> tuple[Body, Sequence[pb.Failure], str]:
         """Send the vote. Return the body, the conflicts that the leader found, and the leader's address."""
-        cluster = self.storage.cluster
-        for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
+        cluster, left = self.storage.cluster, MAX_UPLOAD_ATTEMPTS
+        while True:
             body = self.build_body()
             self._vote_sent = True
             node = cluster.local_node
@@ -375,12 +370,12 @@ class ActiveTransaction:
                 )
             except ClusterError as error:
                 _raise_if_turned_back(error)
+                left -= 1
                 if not left or not self.prepare_retry(error):
                     raise to_zodb_error(error) from error
             else:
                 self._vote_sent = not event.vote.conflicts  # without conflicts, the leader now holds locks
                 return body, event.vote.conflicts, address
-        raise AssertionError("unreachable: the last attempt returns or raises")
 
     def _vote_local(self, node: LocalNode, body: bytes) -> str:
         """Vote directly on an in-process node, and return its address.
@@ -559,7 +554,7 @@ class VotedTransaction:
             CommitOutcomeUnknown: No node confirmed the outcome in time.
         """
         storage, records = self.storage, self.active.records
-        invalidations = storage.cluster.invalidations
+        invalidations = self.cluster.invalidations
         try:
             if (membership := self._group) is not None:
                 key, group = membership
@@ -589,11 +584,10 @@ class VotedTransaction:
             if self.blobs is not None and isinstance(error, CommitOutcomeUnknown):
                 self.blobs.keep_uploads()
             raise
-        # spooled records would flood the cache
-        caches = type(records) is dict and storage.cluster.local_node is None
-        for record in records.values() if caches else ():
-            if not record.no_data:
-                storage.cache.store(record.oid, record.data, tid, None, tid)
+        if self.cluster.local_node is None and type(records) is dict:  # spooled records would flood the cache
+            for record in records.values():
+                if not record.no_data:
+                    storage.cache.store(record.oid, record.data, tid, None, tid)
         return tid
 
     def _hold_invalidation(self) -> None:
@@ -603,9 +597,9 @@ class VotedTransaction:
             raise to_zodb_error(error) from error
 
     def _commit(self) -> bytes:
-        cluster = self.storage.cluster
+        cluster, left = self.cluster, MAX_UPLOAD_ATTEMPTS
         ticket = 0 if self._voted_at else self.active.ticket
-        for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
+        while True:
             try:
                 return (cluster.tracing or cluster).commit(
                     self.transaction_id,
@@ -616,10 +610,10 @@ class VotedTransaction:
                 )
             except ClusterError as error:
                 _raise_if_turned_back(error)
+                left -= 1
                 if not left or not self.active.prepare_retry(error):
                     raise to_zodb_error(error) from error
                 self._body, self._voted_at, ticket = self.active.build_body(), "", 0
-        raise AssertionError("unreachable: the last attempt returns or raises")
 
     def abort(self) -> None:
         self._is_aborted = True

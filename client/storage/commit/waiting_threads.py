@@ -33,10 +33,7 @@ if hasattr(os, "register_at_fork"):
 
 def record_use() -> None:
     """Record that the current thread uses a storage."""
-    key = ref(threading.current_thread())
-    if key not in _last_use:
-        key = ref(threading.current_thread(), _forget)
-    _last_use[key] = time.monotonic()
+    _last_use[ref(threading.current_thread(), _forget)] = time.monotonic()  # the thread's first key is kept
 
 
 def _forget(key: ref[threading.Thread], last_use: dict[ref[threading.Thread], float] = _last_use) -> None:
