@@ -225,14 +225,14 @@ class Commits:
         changes: list[Change],
     ) -> ApplyResult:
         """Record the transaction as committed and advance `last_tid`. `header` is a sealed TransactionHeader."""
-        order = (self._state.entry_count + 1).to_bytes(8, "big")
-        self._state.staged_ids[transaction_id] = tid
+        state = self._state
+        order = (state.entry_count + 1).to_bytes(8)
+        state.staged_ids[transaction_id] = tid
         changes += (
             ("transactions", tid, header),
             ("ids", transaction_id, seal(tid + order)),
             ("id_order", order, seal(transaction_id)),
         )
-        state = self._state
         if (
             not state.metered_from
             and state.shared.format >= DATABASES_FORMAT
@@ -242,10 +242,10 @@ class Commits:
             changes.append(("meta", METERED_KEY, seal(tid)))
         if state.metered_from:
             state.data_bytes += metadata_bytes(len(header), len(oids))
-        previous, self._state.last_tid = self._state.last_tid, tid
+        previous, state.last_tid = state.last_tid, tid
         if previous < self._sites.readable_from <= tid:
             self._sites.apply_missed_pack(index, changes)
-        return ApplyResult(index, transaction_id, tid, oids, previous_tid=previous)
+        return ApplyResult(index, transaction_id, tid, oids, previous)
 
     def _try_fast_commit(self, index: int, commit: pb.CommitCommand, changes: list[Change]) -> ApplyResult | None:
         """Commit on the fast path, which handles almost all transactions, with the same result as `apply_commit`.
@@ -253,32 +253,29 @@ class Commits:
         The fast path covers only small, conflict-free updates of existing objects. For any other transaction it
         changes nothing and returns None, and `apply_commit` takes the general path.
         """
-        transaction_id, tid, current = commit.transaction_id, commit.tid, self._state.serial_cache
+        state, transaction_id, tid = self._state, commit.transaction_id, commit.tid
         try:
             transaction = parse_transaction(commit.transaction)
         except CommandRejected:
             return None
-        records, status = list(transaction.records), transaction.status or b" "
-        if (
-            len(transaction_id) != 16
-            or len(tid) != 8
-            or tid <= self._state.last_tid
-            or len(status) != 1
-            or commit.fragments
-        ):
+        status, current = transaction.status or b" ", state.serial_cache
+        if len(transaction_id) != 16 or len(tid) != 8 or tid <= state.last_tid or len(status) != 1:
             return None
-        if transaction.tid or transaction.checks or transaction.following or not self._sites.is_standalone:
+        if commit.fragments or transaction.tid or transaction.checks or transaction.following:
             return None
-        if transaction.HasField("in_place") or self._state.is_filling or self.predates_restore(transaction):
+        if transaction.HasField("in_place") or state.is_filling or not self._sites.is_standalone:
+            return None
+        if state.restore_tid and self.predates_restore(transaction):
             return None
         written: dict[bytes, Change] = {}
         size = 0
         info = pb.CommittedTransaction()
-        for record in records:
-            oid, data, known = record.oid, record.data, current.get(record.oid)
+        for record in transaction.records[:]:  # iterating over a list is faster than over a repeated field
+            oid, data = record.oid, record.data
             if (
-                not known  # The serial is not cached, or the object is new.
+                not (known := current.get(oid))  # The serial is not cached, or the object is new.
                 or known != record.base_serial
+                or oid in written
                 or record.no_data
                 or record.data_tid
                 or record.more
@@ -289,14 +286,13 @@ class Commits:
             written[oid] = "records", oid + tid, seal_record(data, Z64)
             size += len(data)
             info.records.add().oid = oid
-        if len(written) != len(records):
-            return None
         info.tid, info.status = tid, status
         info.user, info.description = transaction.user, transaction.description
         info.extension = transaction.extension
         changes += written.values()
-        self._state.data_bytes += size
-        current.update(dict.fromkeys(written, tid))
+        state.data_bytes += size
+        for oid in written:
+            current[oid] = tid
         header = seal(info.SerializeToString(deterministic=True))
         self._epochs.enter_epoch(index, False, changes)
         return self._record_commit(index, transaction_id, tid, header, tuple(written), changes)
@@ -440,7 +436,7 @@ class Commits:
         if self._is_restore(transaction):
             return self._compare_serials(transaction, {})
         return self._compare_serials(
-            transaction, self._reader.current_serials([record.oid for record in transaction.records])
+            transaction, self._reader.current_serials([record.oid for record in transaction.records[:]])
         )
 
     def has_serials(self, serials: Mapping[bytes, bytes]) -> bool:
@@ -471,14 +467,13 @@ class Commits:
         """Return the write and read conflicts of `transaction`. `current` has the serials of its records."""
         found = []
         if not self._is_restore(transaction):
-            for record in transaction.records:
+            for record in transaction.records[:]:
                 serial, expected = current[record.oid] or Z64, record.base_serial or Z64
                 if serial != expected:
                     found.append(Conflict(record.oid, serial, expected))
-        read = (
-            self._reader.current_serials([check.oid for check in transaction.checks]) if transaction.checks else {}
-        )
-        for check in transaction.checks:
+        checks = transaction.checks[:]
+        read = self._reader.current_serials([check.oid for check in checks]) if checks else {}
+        for check in checks:
             serial, expected = read[check.oid] or Z64, check.serial or Z64
             if serial != expected:
                 found.append(Conflict(check.oid, serial, expected, is_read_conflict=True))

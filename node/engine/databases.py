@@ -130,11 +130,6 @@ class Databases:
 
     # ---- applying ------------------------------------------------------------------------------------
 
-    @property
-    def is_write_stalled(self) -> bool:
-        """Whether `apply` would block on the disk, possibly for seconds. A write stall clears automatically."""
-        return self.shared.store.is_write_stalled
-
     def apply(self, entries: Iterable[Entry]) -> list[tuple[Entry, ApplyResult]]:
         """Apply committed log entries, and return each with its result. All are written when this returns.
 

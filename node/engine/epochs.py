@@ -14,7 +14,7 @@ from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import EPOCH_ID_BYTES, MAX_EPOCHS, Ancestry, Position, compare_epochs
+from raftstorage.proto.epochs import EPOCH_ID_BYTES, MAX_EPOCHS, Ancestry, Epoch, Position, compare_epochs
 
 LEADER_ID_BYTES = 16
 #: The highest count that a source may report. It leaves room to continue counting in 64 bits.
@@ -44,6 +44,11 @@ class Epochs:
         if self._state.site_role.following:
             return self._known.at(self._state.last_tid, self._pack_steps)
         return Position(self._state.last_tid, self._pack_steps, self._known.epochs)
+
+    @property
+    def history(self) -> tuple[Epoch, ...]:
+        """The epochs of `position`, which every commit needs."""
+        return (self.position if self._state.site_role.following else self._known).epochs
 
     def apply_leader_id(self, index: int, leader_id: bytes, changes: list[Change]) -> ApplyResult:
         """Store the id of the leader that has proposed the following entries, for all databases."""

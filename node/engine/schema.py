@@ -115,7 +115,7 @@ _STAGED_DATA_OFFSET = _RECORD_PREFIX.size + _FRAGMENT.size
 
 def seal(value: bytes) -> bytes:
     """Return `value` with its CRC32C appended."""
-    return value + _checksum(value).to_bytes(4, "big")
+    return value + _checksum(value).to_bytes(4)
 
 
 def unseal(family: str, key: bytes, sealed: bytes) -> bytes:

@@ -158,6 +158,7 @@ class ApplyResult(NamedTuple):
             the entry is not a commit or the commit failed.
         oids: The changed oids in stored order, as an `OidSequence` if the transaction was fragmented. Empty for a
             duplicate.
+        previous_tid: The tid that precedes a newly committed transaction.
         staged_oids: The oids in a fragment. They are not visible yet, and never will be if the sequence is
             aborted.
         conflicts: Up to MAX_CONFLICTS conflicts that prevented the commit.
@@ -168,7 +169,6 @@ class ApplyResult(NamedTuple):
         pack: The state of the latest pack after an accepted PackCommand or CollectCommand.
         missing_blob_oid: The object whose missing or incomplete blob upload caused the rejection.
         uploaded_bytes: The size of the upload after a BlobCommand, even if the command was rejected.
-        previous_tid: The tid that precedes a newly committed transaction.
         is_read_only: Whether the command was rejected because this site does not accept writes.
         is_retryable: Whether a participant of a joint commit was rejected only because of another participant.
         participants: For a joint commit, the number and the result of each database.
@@ -179,6 +179,7 @@ class ApplyResult(NamedTuple):
     transaction_id: bytes = b""
     tid: bytes | None = None
     oids: tuple[bytes, ...] | OidSequence = ()
+    previous_tid: bytes = b""
     staged_oids: tuple[bytes, ...] = ()
     conflicts: tuple[Conflict, ...] = ()
     rejection: str = ""
@@ -188,7 +189,6 @@ class ApplyResult(NamedTuple):
     pack: Pack | None = None
     missing_blob_oid: bytes = b""
     uploaded_bytes: int | None = None
-    previous_tid: bytes = b""
     is_read_only: bool = False
     is_retryable: bool = False
     participants: tuple[tuple[int, ApplyResult], ...] = ()

@@ -94,8 +94,10 @@ class FastHistogram(Collector):
 
     def observe(self, value: float, label_value: str = "") -> None:
         """Record `value` in the series for `label_value`."""
-        counts = self._counts[label_value] if label_value in self._counts else self._add_series(label_value)
-        counts[bisect_left(self.bounds, value)] += 1
+        try:
+            self._counts[label_value][bisect_left(self.bounds, value)] += 1
+        except KeyError:
+            self._add_series(label_value)[bisect_left(self.bounds, value)] += 1
         self._sums[label_value] += value
 
     def _add_series(self, label_value: str) -> list[int]:

@@ -80,24 +80,14 @@ def encode(message: Message, batch: pb.PeerBatch | None = None) -> pb.RaftMessag
     wire = pb.RaftMessage() if batch is None else batch.messages.add()
     # the type stubs reject plain ints
     wire.type = int(message.type)  # type: ignore[assignment]
-    wire.from_node = message.from_node
-    wire.to_node = message.to_node
-    wire.term = message.term
-    wire.log_index = message.log_index
-    wire.log_term = message.log_term
+    wire.from_node, wire.to_node, wire.term, wire.log_index, wire.log_term = message[1:6]
     for entry in message.entries:
-        wire.entries.add(
-            kind=int(entry.kind),
-            term=entry.term,
-            index=entry.index,
-            data=entry.data,
-        )
+        added = wire.entries.add()  # setting fields is twice as fast as keyword arguments
+        added.term, added.index, kind, added.data = entry
+        added.kind = int(kind)  # type: ignore[assignment]
     wire.commit = message.commit
-    wire.reject = message.reject
-    wire.hint_index = message.hint_index
-    wire.hint_term = message.hint_term
-    wire.context = message.context
-    wire.transfer = message.transfer
+    if any(rare := message[8:13]):
+        wire.reject, wire.hint_index, wire.hint_term, wire.context, wire.transfer = rare
     if message.traces:
         wire.traces.update(message.traces)
     return wire
@@ -128,7 +118,7 @@ def decode(wire: pb.RaftMessage, *, from_node: int, to_node: int) -> Message | N
             return None
         decoded = []
         index = wire.log_index
-        for entry in wire.entries:
+        for entry in wire.entries[:]:
             index += 1
             entry_kind = _KINDS.get(entry.kind)
             if entry_kind is None or entry.index != index:
@@ -351,11 +341,11 @@ class Link:
             self.status = PeerStatus(batch.status.disk_full, batch.status.applied_index)
             self._owner.on_status(self)
         messages = []
-        for wire in batch.messages:
+        for wire in (received := batch.messages[:]):
             message = decode(wire, from_node=self.peer.node_id, to_node=self._node_id)
             if message is not None:
                 messages.append(message)
-        if len(messages) < len(batch.messages):
+        if len(messages) < len(received):
             self._owner.on_invalid_message(self)
         if messages:
             self._owner.receive(messages)

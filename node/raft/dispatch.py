@@ -134,28 +134,23 @@ def is_well_formed(message: Message) -> bool:
     Numbers must be in range, no term may exceed the sender's term, entries must be consecutive, and membership
     entries must decode.
     """
-    term, log_term = message.term, message.log_term
+    kind, sender, _, term, index, log_term, entries, commit, _, hint_index, hint_term, _, _, _ = message
     if not (
-        1 <= message.from_node < TERM_AND_INDEX_LIMIT
-        and (1 if message.type in _NEEDS_TERM else 0) <= term < TERM_AND_INDEX_LIMIT
-        and 0 <= message.log_index < TERM_AND_INDEX_LIMIT
-        and 0 <= message.commit < TERM_AND_INDEX_LIMIT
-        and 0 <= message.hint_index < TERM_AND_INDEX_LIMIT
-        and 0 <= log_term <= term
-        and 0 <= message.hint_term <= term
-        and (message.hint_index == 0) == (message.hint_term == 0)
+        1 <= sender < TERM_AND_INDEX_LIMIT
+        and (term or kind not in _NEEDS_TERM)
+        and 0 <= log_term <= term < TERM_AND_INDEX_LIMIT
+        and 0 <= index < TERM_AND_INDEX_LIMIT
+        and 0 <= commit < TERM_AND_INDEX_LIMIT
+        and (hint_index == 0 == hint_term or (0 < hint_index < TERM_AND_INDEX_LIMIT and 0 < hint_term <= term))
     ):
         return False
-    if message.type is not MessageType.APPEND:
-        if message.type is MessageType.SNAPSHOT and not (message.log_index and log_term):
-            return False
-        return not message.entries
-    if (message.log_index == 0) != (log_term == 0):
+    if kind is not MessageType.APPEND:
+        return not entries and (kind is not MessageType.SNAPSHOT or bool(index and log_term))
+    if (index == 0) != (log_term == 0):
         return False
-    index = message.log_index
-    for entry in message.entries:
+    for entry in entries:
         index += 1
-        if entry.index != index or not max(log_term, 1) <= entry.term <= term:
+        if entry.index != index or not (log_term or 1) <= entry.term <= term:
             return False
         if entry.kind is EntryKind.MEMBERSHIP and not _is_membership(entry.data):
             return False

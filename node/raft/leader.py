@@ -84,15 +84,15 @@ def send_entries(core: RaftCore) -> bool:
     Returns True if a peer reached MAX_APPENDS_PER_OUTPUT and there is more to send.
     """
     log, config, commit = core.log, core.config, core.commit_to_announce
-    last = log.last_index
+    last, replicate = log.last_index, ProgressState.REPLICATE
     # Followers usually need the same entries, so reuse the last read from the log.
-    read_from, read = 0, tuple[Entry, ...]()
-    more = False
+    read: tuple[Entry, ...] = ()
+    read_from, more = 0, False
     for node, peer in _replication_targets(core) if core.removed_peers else core.peers.items():
-        if peer.next > last and peer.sent_commit >= commit and peer.state is ProgressState.REPLICATE:
-            continue  # the common case: the peer is up to date
         left = MAX_APPENDS_PER_OUTPUT
-        while peer.should_send(last, commit, config):
+        while peer.next <= last or peer.sent_commit < commit or peer.state is not replicate:  # not up to date
+            if not peer.should_send(last, commit, config):
+                break
             if not left:
                 more = True
                 break

@@ -201,16 +201,20 @@ class RaftLog:
         high = min(high, self.last_index + 1, low + max_count)
         if low >= high:
             return ()
+        tail_start = self._tail_base + 1
         found: list[Entry] = []
-        if low <= self._tail_base:
-            if low <= self.base:
+        if low < tail_start:
+            if self._restoring is not None and low <= self._restoring.index:  # the reader checks its own base
                 raise IndexError(low)
-            found.extend(self._reader.entries(low, min(high, self._tail_base + 1), max_bytes))
+            if high <= tail_start:
+                return tuple(self._reader.entries(low, high, max_bytes))
+            found += self._reader.entries(low, tail_start, max_bytes)
+            if low + len(found) < tail_start:
+                return tuple(found)
         size = 0
         for entry in found:
             size += len(entry.data)
-        while self._tail_base < (index := low + len(found)) < high:
-            entry = self._tail[index - self._tail_base - 1]
+        for entry in self._tail[low + len(found) - tail_start : high - tail_start]:
             size += len(entry.data)
             if found and size > max_bytes:
                 break

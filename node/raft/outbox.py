@@ -44,24 +44,17 @@ class Outbox:
 
     def take(self, term: int, vote: int, log: RaftLog) -> tuple[tuple[Message, ...], tuple[Persist, ...]]:
         """Return the messages to send now, and at most one write for the core's `term`, `vote` and `log`."""
-        persist: tuple[Persist, ...] = ()
-        changed = None
-        if self.queued.term != term or self.queued.vote != vote:
-            changed = HardState(term, vote)
-        if changed is not None or log.has_unwritten or (self._after_write and self._tickets):
-            # An empty write acts as a barrier: it holds its messages back until the earlier writes are durable.
-            self._last_ticket += 1
-            base = log.take_base()
-            entries = log.take_unwritten(self._last_ticket)
-            self.queued = changed or self.queued
-            self._tickets.append((self._last_ticket, self.queued))
-            persist = (Persist(self._last_ticket, changed, entries, tuple(self._after_write), base),)
-        else:
-            self._send += self._after_write
-        self._after_write.clear()
-        send = tuple(self._send)
-        self._send.clear()
-        return send, persist
+        changed = None if self.queued == (term, vote) else HardState(term, vote)
+        send, after_write = tuple(self._send), tuple(self._after_write)
+        self._send, self._after_write = [], []
+        if changed is None and not log.has_unwritten and not (after_write and self._tickets):
+            return send + after_write, ()
+        # An empty write acts as a barrier: it holds its messages back until the earlier writes are durable.
+        ticket = self._last_ticket = self._last_ticket + 1
+        base = log.take_base()
+        self.queued = changed or self.queued
+        self._tickets.append((ticket, self.queued))
+        return send, (Persist(ticket, changed, log.take_unwritten(ticket), after_write, base),)
 
     @property
     def is_busy(self) -> bool:

@@ -256,44 +256,40 @@ class PendingIO:
 
     def __init__(self) -> None:
         self._proposals: deque[tuple[int, int]] = deque()  # (index, size) of this term's proposals
-        self._proposed = UsageCounter()
-        self._writes = UsageCounter()
+        #: The size of the entries that this node has proposed and not yet applied.
+        self.proposed_bytes = 0
         self._sizes: deque[int] = deque()  # size of each queued write
+        self._queued_bytes = 0
         #: Approximate disk space used by everything written since the node started.
         self.bytes_written = 0
 
     @property
-    def proposed_bytes(self) -> int:
-        """The size of the entries that this node has proposed and not yet applied."""
-        return self._proposed.bytes
-
-    @property
     def writes(self) -> Amount:
         """The log writes that are not yet durable."""
-        return self._writes.amount()
+        return Amount(len(self._sizes), self._queued_bytes)
 
     def record_proposed(self, index: int, data: Sequence[bytes]) -> None:
         """Record proposed entries, the first of which has log index `index`."""
         for number, each in enumerate(data, index):
             self._proposals.append((number, len(each)))
-            self._proposed.add(len(each))
+            self.proposed_bytes += len(each)
 
     def record_applied(self, index: int) -> None:
         """Record that all entries up to `index` have been applied."""
         while self._proposals and self._proposals[0][0] <= index:
-            self._proposed.remove(self._proposals.popleft()[1])
+            self.proposed_bytes -= self._proposals.popleft()[1]
 
     def on_leadership_lost(self) -> None:
         """Stop counting the proposals, because another leader may overwrite them."""
         self._proposals.clear()
-        self._proposed = UsageCounter()
+        self.proposed_bytes = 0
 
     def record_queued(self, persist: Persist) -> None:
         size = 0
         for entry in persist.entries:
             size += len(entry.data)
         self._sizes.append(size)
-        self._writes.add(size)
+        self._queued_bytes += size
         self.bytes_written += 2 * size  # once in the log and once in the database
 
     def record_inline_write(self, entries: Sequence[Entry]) -> None:
@@ -304,9 +300,9 @@ class PendingIO:
     def record_durable(self, writes: int) -> None:
         """Record that the oldest `writes` queued writes are durable."""
         for _ in range(writes):
-            self._writes.remove(self._sizes.popleft())
+            self._queued_bytes -= self._sizes.popleft()
 
     @property
     def is_write_queue_full(self) -> bool:
         """Whether the write queue is so full that messages from peers must be dropped."""
-        return self._writes.reaches(MAX_QUEUED_WRITES)
+        return len(self._sizes) >= MAX_QUEUED_WRITES.items or self._queued_bytes >= MAX_QUEUED_WRITES.bytes

@@ -31,37 +31,31 @@ class Applier:
     @property
     def may_write(self) -> bool:
         """Whether applying is not paused and a write to the engine would not stall."""
-        return not self._pause_count and not self._databases.is_write_stalled
+        return not self._pause_count and not self._databases.shared.store.is_write_stalled
 
     def apply_slice(self, entries: Sequence[Entry]) -> list[tuple[Entry, ApplyResult]]:
         """Queue `entries`, apply as many queued entries as fit into one time slice, and return their outcomes.
 
         Nothing is applied while applying is paused or the engine is congested. The caller must then try again
         later.
-        """
-        self._remaining.extend(entries)
-        applied = self._databases.apply(self._take_slice())
-        if self._remaining:
-            self.ready = False
-        elif not self.ready:
-            self._update_ready()
-        return applied
-
-    def _take_slice(self) -> Iterator[Entry]:
-        """Yield queued entries until the time slice is over.
 
         A catalog entry gets a slice of its own. The listeners of a database have then seen all its results before
         it is dropped, and the listeners of a new database are registered before its first entry.
         """
-        remaining, begin, is_first = self._remaining, self._clock(), True
+        databases, remaining, begin = self._databases, self._remaining, self._clock()
+        remaining += entries
+        applied: list[tuple[Entry, ApplyResult]] = []
         while remaining and self.may_write:
             changes_catalog = is_catalog_entry(remaining[0])
-            if changes_catalog and not is_first:
-                return
-            yield remaining.popleft()
+            if changes_catalog and applied:
+                break
+            entry = remaining.popleft()
+            applied.append((entry, databases.stage(entry)))
             if changes_catalog or self._clock() - begin > SLICE_SECONDS:
-                return
-            is_first = False
+                break
+        databases.batch.write()
+        self.ready = not remaining and not self._pause_count
+        return applied
 
     def _update_ready(self) -> None:
         self.ready = not self._remaining and not self._pause_count

@@ -428,15 +428,15 @@ class Driver(DriverView):
 
     def _run_scheduled_pump(self) -> None:
         self._pump_scheduled = False
-        if self._running and not self._commit_proposed_inline():
+        if self._running and not (self._writer.can_write_inline and self._commit_proposed_inline()):
             self._pump()
 
     def _commit_proposed_inline(self) -> bool:
         """Write and apply the proposed entries synchronously, if no other member has to agree.
 
-        Returns False if there is other work to do or the disk is slow.
+        The writer must allow inline writes. Returns False if there is other work to do.
         """
-        if self._reads.new or self._pumping or not self._applier.ready or not self._writer.can_write_inline:
+        if self._reads.new or self._pumping or not self._applier.ready:
             return False
         entries = self._core.take_single_node_entries()
         if not entries or len(entries) > MAX_INLINE_ENTRIES:
@@ -515,7 +515,7 @@ class Driver(DriverView):
             self._reads.on_confirmed(output.reads, self.applied_index)
         if output.reads_lost:
             self._reads.on_lost(output.reads_lost)
-        if output.more or (applied and self.databases.applied_index < self._core.commit_index):
+        if output.more or (applied and self.databases.shared.applied_index < self._core.commit_index):
             self._schedule_pump()  # continue later, so that other callbacks can run in between
 
     def _on_durable(self, batch: list[Persist]) -> None:
@@ -568,11 +568,11 @@ class Driver(DriverView):
                 callback()
         if self._observer is not None:
             self._observer.applied_batch(self._clock() - begin, transactions)
-        done = self.databases.applied_index
+        done = applied[-1][0].index
         self.pending_io.record_applied(done)
         if self._reads.by_index:
             self._reads.on_applied(done)
-        if self._core.role is Role.LEADER and self._ready_term != self._core.term:
+        if self._ready_term != self._core.term and self._core.role is Role.LEADER:
             term = self._core.term
             if any(entry.kind is EntryKind.NOOP and entry.term == term for entry, _ in applied):
                 self._ready_term = term

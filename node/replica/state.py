@@ -252,7 +252,8 @@ class DriverView(Listeners):
     @property
     def backlog(self) -> Amount:
         """The number of appended but unapplied entries, and the size of those that this node proposed."""
-        return Amount(self._core.log.last_index - self.databases.applied_index, self.pending_io.proposed_bytes)
+        entries = self._core.log.last_index - self.databases.shared.applied_index
+        return Amount(entries, self.pending_io.proposed_bytes)
 
     @property
     def may_write(self) -> bool:

@@ -31,7 +31,7 @@ class SeenState(NamedTuple):
 
 def find_epoch(engine: Engine, tid: bytes) -> Epoch:
     """Return the epoch in which the database passed `tid`. Its id is UNRECORDED if the history does not say."""
-    for each in reversed(engine.epochs.position.epochs):
+    for each in reversed(engine.epochs.history):
         if each.tid < tid:
             return each
     return Epoch(UNRECORDED, Z64, 0)

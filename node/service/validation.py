@@ -343,7 +343,7 @@ def parse_transaction(body: bytes, limits: SessionLimits, level: int) -> pb.Tran
     if in_parts and objects > MAX_OBJECTS:
         return failure(pb.TOO_LARGE, f"a transaction of {objects} objects must be sent in parts")
     # Keep the list: protobuf recreates the items on every iteration unless they are still referenced.
-    records = list(transaction.records)
+    records = transaction.records[:]
     deletes = []
     for record in records:
         if record.more:
@@ -396,21 +396,22 @@ def _is_one_record(body: bytes) -> bool:
 
 def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb.Failure | None:
     transaction.DiscardUnknownFields()  # the log gets the parsed transaction, not the client's bytes
+    tid, checks = transaction.tid, transaction.checks
     for name in ("user", "description", "extension"):
         if len(getattr(transaction, name)) > MAX_METADATA_BYTES:
             return invalid(f"{name} is longer than {MAX_METADATA_BYTES} bytes")
     if len(transaction.status) > 1:
         return invalid("status is longer than one byte")
-    if len(transaction.checks) > MAX_CHECKS:
+    if len(checks) > MAX_CHECKS:
         return invalid(f"the transaction has more than {MAX_CHECKS} read checks")
-    if transaction.tid and (len(transaction.tid) != 8 or not any(transaction.tid)):
+    if tid and (len(tid) != 8 or not any(tid)):
         return invalid("a restored transaction's tid must have 8 bytes and must not be zero")
-    if transaction.tid > MAX_CLIENT_TID:
+    if tid > MAX_CLIENT_TID:
         return invalid("a restored transaction's tid must not be after the year 2999")
     if len(transaction.snapshot) & ~8:
         return _check_tids(transaction.snapshot)
     seen: set[bytes] = set()
-    for record in transaction.records:
+    for record in transaction.records[:]:
         oid = record.oid
         if len(oid) != 8 or len(record.base_serial) & ~8 or len(record.data_tid) & ~8:
             return _check_eight_bytes("oid", oid) or _check_tids(record.base_serial, record.data_tid)
@@ -428,7 +429,7 @@ def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb
             return invalid("a record with no_data must not have data", oid)
         seen.add(oid)
     seen.clear()
-    for check in transaction.checks:
+    for check in checks[:]:
         problem = _check_eight_bytes("oid", check.oid) or _check_tids(check.serial)
         if problem is not None:
             return problem

@@ -20,6 +20,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from itertools import chain
+from operator import attrgetter
 
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import ApplyResult, Conflict
@@ -42,6 +43,7 @@ from raftstorage.node.transactions.errors import (
     not_leader,
     outcome_event,
     stale_tid,
+    vote_accepted,
 )
 from raftstorage.node.transactions.fragment_writer import FragmentWriter
 from raftstorage.node.transactions.joint import MIN_JOIN_TIMEOUT_SECONDS, JointCommits
@@ -59,6 +61,8 @@ from raftstorage.node.transactions.reservations import ReservationPolicy, Reserv
 from raftstorage.node.transactions.write_hold import WriteHold
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, timestamp_tid
+
+_get_bytes = attrgetter("bytes")
 
 
 class Coordinator:
@@ -118,6 +122,7 @@ class Coordinator:
         self._proposals_by_index: dict[int, Proposal] = {}  # keyed by log index
         self._proposals_by_id: dict[bytes, Proposal] = {}  # keyed by transaction id
         self._proposed = Share(budgets.proposed)
+        self._memory_budgets = budgets.proposed, *(table.total.budget for table in self._tables)
         self._can_interleave = can_interleave
         self.fragment_writer = FragmentWriter(
             self, log.propose_many, large_transaction_error, budgets.fragment_window
@@ -159,23 +164,16 @@ class Coordinator:
             return self._respond_if_in_log(transaction_id, reply)
         if not self.is_in_log(transaction_id):
             return False
-        reply(pb.Event(vote=pb.VoteReply()))  # the response to the Finish will carry the tid
+        reply(vote_accepted())  # the response to the Finish will carry the tid
         return True
 
     def begin(self, txn: PendingTransaction, now: float) -> None:
         """Start a validated Vote (the first phase) or Commit (both phases)."""
         self._expired.pop(txn.transaction_id, None)
         freed = self._drop(txn.transaction_id) if self._is_pending(txn.transaction_id) else []
-        used_bytes = 0
-        for share in (
-            self._proposed,
-            self.voted.total,
-            self._waiting.total,
-            self._checking.total,
-            self._joining.total,
-        ):
-            # This equals `share.charged.bytes`, without two calls for each share in every commit.
-            used_bytes += share.budget.bytes + (share.bytes if share.budget.is_shared else 0)
+        used_bytes = sum(map(_get_bytes, self._memory_budgets))  # see `Share.charged`
+        if self._proposed.budget.is_shared:
+            used_bytes += self._proposed.bytes + sum(table.total.bytes for table in self._tables)
         # A transaction counts as at most half of the memory limit; otherwise a very large one might never be
         # accepted. Restored transactions are never rejected here: they arrive in tid order, so after one rejection
         # all later ones would have to be rejected too.
@@ -422,7 +420,7 @@ class Coordinator:
                     else leadership_lost()
                 )
         if not self._proposals_by_id:
-            self._last_assigned_tid = self._engine.last_tid
+            self._last_assigned_tid = self._engine.state.last_tid
         if freed:
             self._wake_waiters(freed, now)
         if writer.queue:
@@ -480,7 +478,7 @@ class Coordinator:
         An entry from another leader may have committed the transaction meanwhile.
         """
         if txn.is_vote and self._engine.reader.transaction_tid(txn.transaction_id) is not None:
-            txn.reply(pb.Event(vote=pb.VoteReply()))
+            txn.reply(vote_accepted())
         elif txn.is_vote or not self._respond_if_in_log(txn.transaction_id, txn.reply):
             self._admit(txn, now)
             return
@@ -511,7 +509,7 @@ class Coordinator:
                 return False
         else:
             conflicts = self._find_conflicts(txn)
-            final = next((conflict for conflict in conflicts if is_permanent(conflict)), None)
+            final = next(filter(is_permanent, conflicts), None)
             if conflicts and (txn.is_vote or final is not None):
                 self.contention.record_conflict(
                     txn.transaction_id, (each.oid for each in conflicts if each.oid), now
@@ -535,7 +533,7 @@ class Coordinator:
             return self._enqueue_waiter(txn, locked_oid, now)
         if txn.is_vote:
             self.hold_vote(txn, now)
-            txn.reply(pb.Event(vote=pb.VoteReply()))
+            txn.reply(vote_accepted())
         elif not self._propose(txn, txn.reply):
             self._wake_waiters(self._locks.release(txn), now)
         return False
@@ -636,10 +634,8 @@ class Coordinator:
 
     def next_tid(self, seconds_ahead: float = 0.0) -> bytes:
         """Return a tid greater than all earlier tids, based on the current time plus `seconds_ahead`."""
-        tid, last = (
-            timestamp_tid(self._wall_clock() + seconds_ahead),
-            max(self._last_assigned_tid, self._engine.last_tid),
-        )
+        tid = timestamp_tid(self._wall_clock() + seconds_ahead)
+        last = max(self._last_assigned_tid, self._engine.state.last_tid)
         return tid if tid > last else next_tid(last)
 
     def _next_tid_below(self, bound: bytes, txn: PendingTransaction) -> bytes:

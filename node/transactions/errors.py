@@ -144,6 +144,13 @@ def missing_upload(oid: bytes) -> pb.Event:
     return failure_event(pb.NO_UPLOAD, "the object's blob upload is missing or incomplete; upload it again", oid)
 
 
+def vote_accepted() -> pb.Event:
+    """Return the response to a vote without conflicts."""
+    event = pb.Event()
+    event.vote.SetInParent()  # faster than copying an empty message
+    return event
+
+
 def outcome_event(tid: bytes, outcome: ApplyResult, engine: Engine, *, wanted: bool = False) -> pb.Event:
     """Return the response to a commit whose log entry was applied.
 

@@ -71,7 +71,7 @@ class LockTable:
 
         Transactions that are already waiting have priority; otherwise readers could starve a writer.
         """
-        if isinstance(txn, PendingTransaction) and txn.is_coarse:
+        if txn.is_coarse and isinstance(txn, PendingTransaction):
             return self._find_coarse_blocker(txn)
         coarse = self.coarse_holder
         for oid in txn.written:
@@ -94,7 +94,7 @@ class LockTable:
         return next((oid for oid in self.readers if txn.writes(oid)), None)
 
     def acquire(self, txn: LockRequest) -> None:
-        if isinstance(txn, PendingTransaction) and txn.is_coarse:
+        if txn.is_coarse and isinstance(txn, PendingTransaction):
             self.coarse_holder = txn
             self.writers[ALL_OBJECTS] = txn.transaction_id
             return
@@ -116,7 +116,7 @@ class LockTable:
                 self._mutex.release()
 
     def _release(self, txn: LockRequest) -> list[bytes]:
-        if isinstance(txn, PendingTransaction) and txn.is_coarse:
+        if txn.is_coarse and isinstance(txn, PendingTransaction):
             if self.coarse_holder is not txn:
                 return []
             self.coarse_holder = None

@@ -49,11 +49,11 @@ class OidAllocator:
         # A restored object may have an oid inside the current block, so continue allocating after that oid. Oids
         # in a fragment are skipped now, without waiting for the commit, because the commit is applied before the
         # next block is.
-        changed = outcome.oids if isinstance(outcome.oids, tuple) else outcome.oids.last_page
-        for oid in outcome.staged_oids or changed:
-            number = int.from_bytes(oid, "big")
-            if self._next <= number < self._end:
-                self._next = number + 1
+        if self._next < self._end:
+            changed = outcome.oids if isinstance(outcome.oids, tuple) else outcome.oids.last_page
+            for oid in outcome.staged_oids or changed:
+                if self._next <= (number := int.from_bytes(oid)) < self._end:
+                    self._next = number + 1
         if self._proposed_block is None or self._proposed_block[0] != entry.index:
             return
         _index, term, count = self._proposed_block

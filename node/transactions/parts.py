@@ -475,8 +475,7 @@ class PartAssembler:
 
         Returns None if `count` is 0, and a failure if the parts were rejected or are missing.
         """
-        assembly = self._owners.get(owner, {}).get(transaction_id)
-        self.drop(owner, transaction_id)
+        assembly = self.drop(owner, transaction_id)
         if not count:
             return None
         if assembly is None:
@@ -515,14 +514,15 @@ class PartAssembler:
             if assembly.rejection is None:
                 self._reject(assembly, rejection)
 
-    def drop(self, owner: object, transaction_id: bytes) -> None:
-        """Discard the parts of a transaction that was aborted or is being restarted."""
-        owned = self._owners.get(owner)
-        assembly = owned.pop(transaction_id, None) if owned is not None else None
-        if assembly is not None:
+    def drop(self, owner: object, transaction_id: bytes) -> _Assembly | None:
+        """Remove and return the parts of a transaction that is complete, aborted or being restarted."""
+        if (owned := self._owners.get(owner)) is None:
+            return None
+        if (assembly := owned.pop(transaction_id, None)) is not None:
             self._usage.remove(assembly.parts.size, items=0)
         if not owned:
-            self._owners.pop(owner, None)
+            del self._owners[owner]
+        return assembly
 
     def on_session_closed(self, owner: object) -> None:
         """Discard all parts of a closed session."""

@@ -101,40 +101,34 @@ class PendingTransaction(LockRequest):
         is_vote: bool,
         parts: TransactionParts | None = None,
     ) -> None:
-        super().__init__(owner, transaction_id, body, (), ())
+        self.owner, self.transaction_id, self.body = owner, transaction_id, body
         self.reply = reply
         self.is_vote = is_vote
         self.parts = parts
         self.conflict_check: ConflictCheck | None = None
         self.joint: pb.Joint | None = None
         self.ticket = 0
-        self.deadline = 0.0
+        self.deadline = self.waiting_since = 0.0
         self.blocked_on = b""
-        self.waiting_since = 0.0
         self.tid = transaction.tid  # set only for a restored transaction
         self.is_in_place_restore = transaction.HasField("in_place")
-        takes_locks = not (self.tid or self.is_in_place_restore)
         if parts is not None:
             # The records and checks are already in `parts`.
             in_place = transaction.in_place if self.is_in_place_restore else None
             transaction = pb.Transaction(snapshot=transaction.snapshot, in_place=in_place)
-            self.memory_bytes = parts.memory_bytes
-            if takes_locks:
-                self.checked = parts.checked
+            self.written, self.checked, self.memory_bytes = parts.written, parts.checked, parts.memory_bytes
         else:
-            for record in transaction.records:
+            written, checks = {}, transaction.checks
+            for record in transaction.records[:]:
                 record.ClearField("data")  # the data is also in `body`; one copy is enough
-            self.memory_bytes = len(body) + OBJECT_OVERHEAD_BYTES * (
-                len(transaction.records) + len(transaction.checks)
-            )
-            if takes_locks and transaction.checks:
-                written = {record.oid for record in transaction.records}
-                self.checked = [check.oid for check in transaction.checks if check.oid not in written]
+                written[record.oid] = True
+            self.written = written
+            self.checked = [check.oid for check in checks if check.oid not in written] if checks else ()
+            self.memory_bytes = len(body) + OBJECT_OVERHEAD_BYTES * (len(written) + len(checks))
         self.transaction = transaction
-        self.is_coarse = False
-        if takes_locks:
-            self.written = [each.oid for each in transaction.records] if parts is None else parts.written
-            self.is_coarse = parts is not None and len(self.written) + len(self.checked) > COARSE_LOCK_THRESHOLD
+        if self.tid or self.is_in_place_restore:  # a restore takes no locks
+            self.written = self.checked = ()
+        self.is_coarse = parts is not None and len(self.written) + len(self.checked) > COARSE_LOCK_THRESHOLD
 
     @property
     def blobs(self) -> Sequence[pb.NewRecord]:

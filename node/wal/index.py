@@ -34,6 +34,10 @@ class RecordLocation(NamedTuple):
     length: int
 
 
+#: The fields of a RecordLocation. Every append creates them, and a plain tuple is cheaper.
+Placement = tuple[int, int, int]
+
+
 class EntryIndex:
     """The location and term of each entry after the base, plus a cache of recent entries of up to `cache_bytes`.
 
@@ -76,7 +80,7 @@ class EntryIndex:
                 raise IndexError(index)
             return self._pages[index >> _PAGE_BITS][_ROW * (index & _PAGE_MASK) + 2]
 
-    def publish(self, placed: Sequence[tuple[Entry, RecordLocation]]) -> None:
+    def publish(self, placed: Sequence[tuple[Entry, Placement]]) -> None:
         """Make entries visible to readers atomically.
 
         Each entry must be above the base, and replaces any existing entries from its index on.
@@ -134,7 +138,7 @@ class EntryIndex:
             for number in range((base_index + 1) >> _PAGE_BITS, (index + 1) >> _PAGE_BITS):
                 self._pages.pop(number, None)
 
-    def _put(self, index: int, term: int, location: RecordLocation) -> None:
+    def _put(self, index: int, term: int, location: Placement) -> None:
         if index <= self._last:
             self._truncate(index)
         page = self._pages.get(index >> _PAGE_BITS)
@@ -142,7 +146,8 @@ class EntryIndex:
             # The log may start in the middle of a page. The padding before the first entry is never read.
             empty = bytes(_ROW * _NUMBER_BYTES * (index & _PAGE_MASK))
             page = self._pages[index >> _PAGE_BITS] = array("Q", empty)
-        page.fromlist([location.sequence << _OFFSET_BITS | location.offset, location.length, term])
+        sequence, offset, length = location
+        page.fromlist([sequence << _OFFSET_BITS | offset, length, term])
         self._last = index
 
     def _truncate(self, index: int) -> None:
@@ -169,28 +174,29 @@ class EntryIndex:
         found: list[tuple[int, Entry | RecordLocation]] = []
         size = 0
         with self._lock:
-            first = self._base[0] + 1
-            if low < high and not first <= low <= high - 1 <= self._last:
-                raise IndexError(low if not first <= low <= self._last else high - 1)
+            if low < high and not (self._base[0] < low and high <= self._last + 1):
+                raise IndexError(high - 1 if self._base[0] < low <= self._last else low)
             for index in range(low, high):
-                row = _ROW * (index & _PAGE_MASK)
-                at, length, _term = self._pages[index >> _PAGE_BITS][row : row + _ROW]
-                size += length - fmt.RECORD_HEADER_BYTES - fmt.ENTRY_HEADER_BYTES
+                item: Entry | RecordLocation
+                if index >= self._recent_low:
+                    item = self._recent[index]
+                    size += len(item.data)
+                else:
+                    item = self._location(index)
+                    size += item.length - fmt.RECORD_HEADER_BYTES - fmt.ENTRY_HEADER_BYTES
                 if found and size > max_bytes:
                     break
-                if index >= self._recent_low:
-                    found.append((index, self._recent[index]))
-                else:
-                    found.append((index, RecordLocation(at >> _OFFSET_BITS, at & _OFFSET_MASK, length)))
+                found.append((index, item))
         return found
 
     def location(self, index: int) -> RecordLocation | None:
         """Return the entry's location on disk, even if it is cached. Returns None if there is no such entry."""
         with self._lock:
-            if not self._base[0] < index <= self._last:
-                return None
-            row = _ROW * (index & _PAGE_MASK)
-            at, length, _term = self._pages[index >> _PAGE_BITS][row : row + _ROW]
+            return self._location(index) if self._base[0] < index <= self._last else None
+
+    def _location(self, index: int) -> RecordLocation:
+        row = _ROW * (index & _PAGE_MASK)
+        at, length, _term = self._pages[index >> _PAGE_BITS][row : row + _ROW]
         return RecordLocation(at >> _OFFSET_BITS, at & _OFFSET_MASK, length)
 
     def first_sequence(self) -> int | None:

@@ -10,7 +10,7 @@ from raftstorage.node.raft.types import Entry, HardState
 from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.files import SYSTEM, Files
 from raftstorage.node.wal.format import WalCorrupt, WalError
-from raftstorage.node.wal.index import EntryIndex, RecordLocation
+from raftstorage.node.wal.index import EntryIndex, Placement, RecordLocation
 from raftstorage.node.wal.recovery import Recovery
 from raftstorage.node.wal.segment import Segment
 
@@ -248,7 +248,7 @@ class Wal:
         `meanwhile()` is called while the disk is writing. An exception from it counts as a failed write.
         """
         parts, placed, end = self._encode_batch(writes)
-        if not parts:
+        if len(parts) == 1:
             return
         if end > self._current.size:
             self._begin_segment(end - self._current.end)
@@ -263,16 +263,15 @@ class Wal:
 
     def _encode_batch(
         self, writes: Sequence[tuple[HardState | None, Sequence[Entry]]]
-    ) -> tuple[list[bytes], list[tuple[Entry, RecordLocation]], int]:
+    ) -> tuple[list[bytes], list[tuple[Entry, Placement]], int]:
         """Encode a batch. Return the buffers to append, the location of each entry, and the new end offset.
 
-        There are no buffers if there is nothing to write. Raises WalError if an entry would leave a gap or is at
-        or below the base.
+        The first buffer is a mark. Raises WalError if an entry would leave a gap or is at or below the base.
         """
         segment, last = self._current, self._index.last_index()
         start, offset = segment.seed, segment.end + fmt.MARK_BYTES
-        parts: list[bytes] = []
-        placed: list[tuple[Entry, RecordLocation]] = []
+        parts = [fmt.mark(start, segment.end)]
+        placed: list[tuple[Entry, Placement]] = []
         for state, entries in writes:
             if state is not None:
                 parts.append(fmt.state(start, offset, state))
@@ -286,10 +285,8 @@ class Wal:
                 begin, data = fmt.entry(start, offset, entry)
                 parts += begin, data
                 length = len(begin) + len(data)
-                placed.append((entry, RecordLocation(segment.sequence, offset, length)))
+                placed.append((entry, (segment.sequence, offset, length)))
                 offset += length
-        if parts:
-            parts.insert(0, fmt.mark(start, segment.end))
         return parts, placed, offset
 
     def write_base(self, index: int) -> None:

@@ -38,7 +38,7 @@ class StoreEngine(Engine):
 
     @property
     def is_write_stalled(self) -> bool:
-        return self.databases.is_write_stalled
+        return self.databases.shared.store.is_write_stalled
 
     def flush(self) -> None:
         self.databases.flush()

@@ -134,12 +134,8 @@ class WriteHandlers:
             responder.session.record_restore_accepted(tid)
 
     def begin(self, request: pb.Vote | pb.Commit, responder: Responder) -> None:
-        session, transaction_id, body, begun = (
-            responder.session,
-            request.transaction_id,
-            request.transaction,
-            now(),
-        )
+        session, transaction_id, body = responder.session, request.transaction_id, request.transaction
+        engine, level, begun = self._driver.engine, self._level(), now()
         is_vote = isinstance(request, pb.Vote)
         voted = not is_vote and transaction_id in self._coordinator.voted
         if self._admission.reject_transaction(responder, WriteKind.VOTED if voted else WriteKind.NEW, begun):
@@ -148,16 +144,16 @@ class WriteHandlers:
         if isinstance(parts, pb.Failure):
             responder.reject(parts)
             return
-        parsed = self._check_supported(parse_transaction(body, self._limits, self._level()))
+        parsed = self._check_supported(parse_transaction(body, self._limits, level), level)
         if parts is not None and isinstance(parsed, pb.Transaction):
             parsed = self._complete_parts(parts, parsed, len(body)) or parsed
         if isinstance(parsed, pb.Failure):
             responder.reject(parsed)
             return
-        if reason := self._driver.engine.sites.write_rejection(parsed):
+        if reason := engine.sites.write_rejection(parsed):
             responder.reject(failure(pb.READ_ONLY, reason))
             return
-        if self._limits.follows and not self._driver.number and self._driver.engine.sites.is_unused:
+        if self._limits.follows and not self._driver.number and engine.sites.is_unused:
             reason = "this cluster was started with --follow and is read-only: write to the primary site"
             responder.reject(failure(pb.READ_ONLY, reason))
             return
@@ -169,7 +165,6 @@ class WriteHandlers:
         elif not parsed.tid and not session.knows_snapshot(parsed):
             # The client does not know when its transaction began, so assume the start of the session.
             parsed.snapshot = min(parsed.snapshot or session.first_tid, session.first_tid)
-            engine = self._driver.engine
             if engine.commits.predates_restore(parsed) and engine.reader.transaction_tid(transaction_id) is None:
                 responder.reject(failure(pb.READ_ONLY, RESTART_MESSAGE))
                 return
@@ -299,9 +294,9 @@ class WriteHandlers:
         return rejection
 
     def _parse_part(self, body: bytes) -> ParseResult:
-        return self._check_supported(parse_part(body, self._limits))
+        return self._check_supported(parse_part(body, self._limits), self._level())
 
-    def _check_supported(self, parsed: ParseResult) -> ParseResult:
+    def _check_supported(self, parsed: ParseResult, level: int) -> ParseResult:
         """Return `parsed`, or a failure if it uses a feature that not all members, or this database, support."""
         if isinstance(parsed, pb.Failure):
             return parsed
@@ -310,7 +305,7 @@ class WriteHandlers:
                 check_oid_limit(parsed.records, self._driver.engine.state.oid_limit)
             except CommandRejected as error:
                 return failure(pb.INVALID, str(error))
-        return check_level(parsed.records, self._level()) or parsed
+        return check_level(parsed.records, level) or parsed
 
     def _complete_parts(self, parts: TransactionParts, rest: pb.Transaction, size: int) -> pb.Failure | None:
         limit = transaction_size_limit(self._limits, self._level())
