@@ -20,21 +20,10 @@ from uuid import UUID
 
 from persistent import Persistent
 
-from .declared import EACH, TEXTS, default_of
+from .declared import EACH, SORTED, TEXTS, default_of
 from .index_set import IndexSet
 from .introspection import read_annotations
-from .sort_keys import (
-    BYTES,
-    DATETIME,
-    DURATION,
-    ENUM,
-    IDENTIFIER,
-    NUMBER,
-    OBJECT,
-    TEXT,
-    TIME,
-    TUPLE,
-)
+from .sort_keys import BYTES, DATETIME, DURATION, ENUM, IDENTIFIER, NONE, NUMBER, OBJECT, TEXT, TIME, TUPLE
 
 #: The kind of key for each type, in the order in which `sort_key` tests the types.
 _KINDS: dict[type, int] = {
@@ -96,22 +85,33 @@ def find_member_class(index_set: IndexSet) -> Any:
     return classes and classes.find(*index_set.member_class.rsplit(".", 1))
 
 
-def find_new_defaults(index_set: IndexSet, cls: Any) -> set[str]:
-    """Return the indexed attributes whose class default the members may lack, because it used to be None."""
-    found = set()
-    for index in index_set.indexes.values():
-        for position, name in enumerate(index.attributes):
-            if getattr(cls, name, None) is not None and index.defaults[position] is None:
-                default = default_of(cls, name)
+def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True) -> dict[str, str]:
+    """Return the indexed attributes whose class default the members may lack, because it used to be None.
+
+    The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
+    proves that no member lacks it.
+    """
+    found, classes = {}, [cls] if cls else []
+    for each in classes:  # the list grows
+        classes += type.__subclasses__(each)
+        for label, index in index_set.indexes.items():
+            for position, name in enumerate(index.attributes):
+                if getattr(each, name, None) is None or index.defaults[position] is not None:
+                    continue
+                key = name if getattr(cls, name, None) is not None else f"{each.__qualname__}.{name}"
+                default = None if key in index_set.collection._stored_defaults else default_of(each, name)
                 if default if index.kind in (EACH, TEXTS) else default is not None:
-                    found.add(name)
-    return found and found - index_set.collection._stored_defaults
+                    is_provable = are_missed and key != name == label and index.kind == SORTED
+                    if not is_provable or _may_hold(index_set, name, {NONE[0]}):
+                        found[key] = name
+    return found
 
 
 def without_outdated_indexes(index_set: IndexSet) -> IndexSet:
     """Return the set with the indexes on new class defaults marked as not ready, so that queries scan."""
-    if not (names := find_new_defaults(index_set, find_member_class(index_set))):
+    if not (found := find_new_defaults(index_set, find_member_class(index_set))):
         return index_set
+    names = {*found.values()}
     _warn_once(
         f"queries of {index_set.collection!r} scan for {min(names)}, which has a new default: call rebuild()"
     )

@@ -171,6 +171,21 @@ class Defaulted(Thing):
     """Each test gives this class a default for `v`."""
 
 
+class DefaultedPart(Defaulted):
+    pass
+
+
+def test_a_new_subclass_with_a_default_leaves_the_index_in_use(monkeypatch, connection):
+    things = connection.root.things = Collection(Defaulted, **INDEXES["plain"])
+    things.add(Defaulted(n=1, v="b"))
+    connection.transaction_manager.commit()
+    monkeypatch.setattr(DefaultedPart, "v", "a", raising=False)
+    things.add(DefaultedPart(n=2))
+    assert not things.declare(**INDEXES["plain"])
+    assert (things.find(v="a").count(), "scanning" in things.find(v="a").explain()) == (1, False)
+
+
+@pytest.mark.parametrize("cls", [Defaulted, DefaultedPart])
 @pytest.mark.parametrize("moment", ["before the members", "after the members", "before a second declare"])
 @pytest.mark.parametrize(
     ("default", "index"),
@@ -180,13 +195,15 @@ class Defaulted(Thing):
     ],
     ids=str,
 )
-def test_a_class_default_is_found_whenever_the_class_gained_it(monkeypatch, connection, default, index, moment):
+def test_a_class_default_is_found_whenever_the_class_gained_it(
+    monkeypatch, connection, default, index, moment, cls
+):
     if moment == "before the members":
-        monkeypatch.setattr(Defaulted, "v", default, raising=False)
+        monkeypatch.setattr(cls, "v", default, raising=False)
     things = connection.root.things = Collection(Defaulted, **INDEXES[index])
-    things.add(Defaulted(n=1))
+    things.add(cls(n=1))
     connection.transaction_manager.commit()
-    monkeypatch.setattr(Defaulted, "v", default, raising=False)
+    monkeypatch.setattr(cls, "v", default, raising=False)
     if moment == "before a second declare":
         assert things.declare(**INDEXES[index]) == (index != "none")
     for _ in ("scanned", "rebuilt"):
