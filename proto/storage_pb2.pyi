@@ -786,20 +786,22 @@ class Size(_message.Message):
     def __init__(self) -> None: ...
 
 class SizeReply(_message.Message):
-    __slots__ = ("bytes", "objects", "packed", "keeps_garbage", "wrong_periods", "trusted_time")
+    __slots__ = ("bytes", "objects", "packed", "keeps_garbage", "wrong_periods", "trusted_time", "expired_ids")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     KEEPS_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     WRONG_PERIODS_FIELD_NUMBER: _ClassVar[int]
     TRUSTED_TIME_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_IDS_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     objects: int
     packed: bytes
     keeps_garbage: bool
     wrong_periods: WrongPeriods
     trusted_time: float
-    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ..., wrong_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., trusted_time: _Optional[float] = ...) -> None: ...
+    expired_ids: bytes
+    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ..., wrong_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., trusted_time: _Optional[float] = ..., expired_ids: _Optional[bytes] = ...) -> None: ...
 
 class WrongPeriods(_message.Message):
     __slots__ = ("periods",)

@@ -179,6 +179,14 @@ class Engine:
         """Whether a commit would be *ordinary*: it then reads only serials, transaction ids and its blobs."""
         return self.fragments.open_sequence is None and not self.state.orphaned and self.sites.is_readable
 
+    def find_expired_ids(self) -> bytes:
+        """Return a tid up to which transaction ids may have expired, or b"" if none has."""
+        state = self.state
+        if (expired := state.entry_count - self._retention) <= 0:
+            return b""
+        oldest = next(state.store.scan("id_order", (expired + 1).to_bytes(8, "big")), None)
+        return (oldest and self.reader.transaction_tid(unseal("id_order", *oldest))) or state.last_tid
+
     def begin_entry(self, *, is_ordinary_commit: bool) -> tuple[list[Change], bytes | None]:
         """Start to stage an entry. Returns its first changes, and the transaction id that it expires, if any."""
         state, batch = self.state, self._batch

@@ -14,7 +14,8 @@ from weakref import WeakValueDictionary
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.filling import require_complete
 from raftstorage.client.cluster.joint import resolve_joint_outcome
-from raftstorage.client.errors import ClientDisconnected, ClusterError
+from raftstorage.client.cluster.outcomes import require_remembered
+from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.routing.retry import error_after_send
 from raftstorage.client.zodb import POSException
 
@@ -306,9 +307,13 @@ class Committer:
                 "changed several databases, call `commit_outcome` in the process that committed it"
             )
         try:
-            if unknown._participants:
-                return resolve_joint_outcome(unknown, self._storage.delivery_timeout)
-            tid = self._storage.cluster.resolve_outcome(unknown)
+            try:
+                if unknown._participants:
+                    return resolve_joint_outcome(unknown, self._storage.delivery_timeout)
+                tid = self._storage.cluster.resolve_outcome(unknown)
+            except RequestRefused:
+                require_remembered(self._storage.cluster, unknown)
+                raise
             self._storage.cluster.invalidations.wait_for(tid, self._storage.delivery_timeout)
         except ClusterError as error:
             raise to_zodb_error(

@@ -131,6 +131,7 @@ def database_size(engine: Engine, request: pb.Size, trusted_time: float = 0.0) -
             keeps_garbage=engine.packs.keeps_garbage,
             wrong_periods=list_periods(engine.state) if engine.state.periods.ByteSize() else None,
             trusted_time=trusted_time,
+            expired_ids=engine.find_expired_ids(),
         )
     )
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 import raftstorage.client as rc
 import transaction as transactions
 from raftstorage.client import ClientStorage
+from raftstorage.node.engine.databases import Databases
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import z64
 
+from tests.support.in_process import Nodes
 from tests.unit.conftest import run_in_loop
 
 OID = b"\0" * 7 + b"\1"
@@ -105,3 +109,30 @@ def test_object_database_can_query_the_outcome(cluster: Any, impatient: ClientSt
     db = rc.open(impatient)
     assert db.commit_outcome(unknown) == cluster.records[OID][0][0]
     assert len(cluster.records[OID]) == 1
+
+
+@pytest.mark.parametrize("later_commits", [1, 30])
+@pytest.mark.parametrize("was_committed", [False, True])
+def test_a_late_query_never_reports_a_commit_as_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_committed: bool, later_commits: int
+) -> None:
+    monkeypatch.setattr(Databases.__init__, "__defaults__", (20,))  # the number of remembered entries
+    with closing(Nodes(tmp_path, count=1)) as nodes, closing(ClientStorage(nodes.addresses)) as storage:
+        last = z64
+        for _ in range(30):
+            last = storage.tpc_finish(voted(storage, last))
+        record = pb.NewRecord(oid=OID, base_serial=last, data=b"data")
+        body = pb.Transaction(records=[record], snapshot=last).SerializeToString()
+        unknown = rc.CommitOutcomeUnknown("", b"i" * 16, body)
+        last = tid = storage.commit_outcome(unknown) if was_committed else last
+        for _ in range(later_commits):
+            last = storage.tpc_finish(voted(storage, last))
+        if later_commits > 20:
+            with pytest.raises(rc.CommitOutcomeUnknown, match="no longer remembers") as caught:
+                storage.commit_outcome(unknown)
+            assert caught.value.body == body
+        elif was_committed:
+            assert storage.commit_outcome(unknown) == tid
+        else:
+            with pytest.raises(rc.ConflictError):
+                storage.commit_outcome(unknown)
