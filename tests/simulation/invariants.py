@@ -53,6 +53,7 @@ class InvariantChecker:
         self._term = 0
         self._votes: dict[tuple[int, int], int] = {}  # (voter, term) -> candidate
         self._commit: dict[int, int] = {}  # node -> commit index in this incarnation
+        self._told: dict[int, int] = {}  # the highest commit index that a leader has sent to each node
         self._applied: dict[int, int] = {}  # node -> applied index in this incarnation
         self._tids: dict[int, dict[int, bytes]] = {}  # node -> database number -> last tid
         self.linked: set[int] = set()  # indexes of the entries whose blob chunks a node has linked
@@ -186,6 +187,7 @@ class InvariantChecker:
         node = self.nodes[message.from_node]
         if message.type is MessageType.APPEND:
             self.members.check_sent(node, message.entries, self._is_safe)
+            self._told[message.to_node] = max(self._told.get(message.to_node, 0), message.commit)
         elif message.type is MessageType.APPEND_REPLY and not message.reject:
             if message.term == node.driver.term and message.log_index > node.wal.last_index():
                 raise Violation(f"{node.name} acknowledges entry {message.log_index} before it is on its disk")
@@ -205,8 +207,10 @@ class InvariantChecker:
         before, commit = self._commit.get(node.id, 0), driver.commit_index
         if commit < before:
             raise Violation(f"the commit index of {node.name} goes back to {commit}")
-        # Check only what the leader has just committed. Compacted entries were applied earlier.
-        newly = commit > before and driver.role is Role.LEADER and commit > driver._core.log.base
+        # Check only what the leader has just committed. Compacted entries were applied earlier, and a sole voter
+        # can lead before it has applied what its predecessor committed.
+        known = max(before, driver._core.log.base, self._told.get(node.id, 0))
+        newly = commit > known and driver.role is Role.LEADER
         if newly and driver._core.log.term(commit) != driver.term:
             raise Violation(f"{node.name} leads in term {driver.term} and commits an older term's entry {commit}")
         self._commit[node.id] = commit
