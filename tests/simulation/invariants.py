@@ -76,6 +76,7 @@ class InvariantChecker:
         for name, value in known.items():
             setattr(self, name, value)
         self.preserved_index = len(self.committed)
+        self._told.clear()
         self.unconfirmed_copies = dict.fromkeys(self.nodes, 0)
 
     def _adopt_timeline(self, node: SimNode) -> None:
