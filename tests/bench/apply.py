@@ -1,34 +1,33 @@
-"""Measures the CPU time to apply a small commit and to load a record, without a log or a network.
+"""Measures the CPU time to apply a small commit, with and without the engine's fast path.
 
-Run `python -m tests.bench.apply`. Each figure is the median of alternating rounds.
+Run `python -m tests.bench.apply`. There is no log or network. Each figure is the median of alternating rounds.
 """
 
 from __future__ import annotations
 
-import random
-import statistics
 import tempfile
 import time
-from collections import defaultdict
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.rocksdb import open_store
 
+from tests.bench.harness import heading, measure_alternately, row
 from tests.unit.node.engine.blob_commands import commit
-from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
+from tests.unit.node.engine.catalog_commands import apply, enable_databases
 from tests.unit.node.engine.commands import change, entry, p64
 
-ROUNDS, COMMITS, OBJECTS = 9, 1024, 20_000
-DATABASES = {0: "default", 1: "named"}
+ROUNDS, COMMITS = 9, 1024
 
 
-def time_commits(databases: Databases, number: int, batch_size: int) -> float:
+def time_commits(batch_size: int, databases: Databases) -> float:
     """Return the CPU microseconds per commit that updates one object, with `batch_size` commits per batch."""
-    last = int.from_bytes(databases.engines[number].last_tid)
+    last = int.from_bytes(databases.default.last_tid)
     commands = [commit(tid + 1, change(0, base=tid, size=200))[0] for tid in range(last, last + COMMITS)]
-    entries = [entry(*pair) for pair in enumerate(to(number, commands), databases.applied_index + 1)]
+    entries = [entry(*pair) for pair in enumerate(commands, databases.applied_index + 1)]
     begin = time.thread_time()
     for at in range(0, COMMITS, batch_size):
         applied = databases.apply(entries[at : at + batch_size])
@@ -37,34 +36,19 @@ def time_commits(databases: Databases, number: int, batch_size: int) -> float:
     return seconds / COMMITS * 1e6
 
 
-def time_loads(databases: Databases, number: int) -> float:
-    """Return the CPU microseconds per load of a random object."""
-    oids, load = list(map(p64, random.sample(range(1, OBJECTS), 2000))), databases.engines[number].reader.try_load
-    begin = time.thread_time()
-    found = [load(oid, MAX_ID) for oid in oids]
-    seconds = time.thread_time() - begin
-    assert all(found)
-    return seconds / len(oids) * 1e6
-
-
 def main() -> None:
-    times = defaultdict(list)
-    with tempfile.TemporaryDirectory() as directory:
-        databases = enable_databases(Databases(open_store(Path(directory, "db"))))
-        apply(databases, create("named"))
-        for number in DATABASES:
-            apply(databases, *to(number, commit(1, change(*range(OBJECTS), size=200))))
-        databases.flush()
-        for _ in range(ROUNDS):
-            for number, name in DATABASES.items():
-                times[f"load, {name} database"].append(time_loads(databases, number))
-                for size in (1, 8, 64):
-                    times[f"commit, {name} database, {size} per batch"].append(
-                        time_commits(databases, number, size)
-                    )
-        databases.close()
-    for name, values in sorted(times.items()):
-        print(f"{name:42} {statistics.median(values):5.1f} µs")
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        sides = {
+            name: stack.enter_context(closing(enable_databases(Databases(open_store(Path(directory, name))))))
+            for name in ("with", "without")
+        }
+        sides["without"].default.commits._try_fast_commit = lambda *arguments: None
+        for databases in sides.values():
+            apply(databases, *commit(1, change(0, size=200)))
+        heading("Commits per batch", "With the fast path, us", "Without, us")
+        for size in (1, 8, 64):
+            found = measure_alternately(sides, partial(time_commits, size), ROUNDS)
+            row(size, *(f"{median(each):.1f}" for each in found.values()))
 
 
 if __name__ == "__main__":

@@ -1,38 +1,34 @@
-"""Backup and restore speed compared with file copies, or commit throughput during a backup.
+"""Backup and restore speed compared with file copies.
 
     python -m tests.bench.backups [--objects 300000] [--megabytes 512] [--directory .]
-    python -m tests.bench.backups --commits 8
 
 Small objects (full backup, restore, incremental backup) are compared with `zodbconvert` between two FileStorages.
 Blobs are compared with `cp` and a sync. The database has three nodes, and the backup is a directory on the same
-disk. `--commits N` measures only a writer's commit rate with and without a concurrent first backup, in N rounds.
+disk.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import transaction
 import ZODB
 from BTrees.IOBTree import IOBTree
 from persistent.mapping import PersistentMapping
-from raftstorage.client import Blob, ClientStorage, Database
+from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.ops.local import LocalCluster
 from ZODB.FileStorage import FileStorage
 
-from tests.bench.harness import measure_alternately, ratio, run
+from tests.bench.harness import run
 
 OBJECTS_PER_TRANSACTION = 100
-SECONDS = 3.0
 RAFTSTORAGE = [sys.executable, "-m", "raftstorage.ops.cli"]
 
 
@@ -75,47 +71,7 @@ def convert(source: Path, target: Path) -> float:
     return timed("zodbconvert", Path(sys.executable).with_name("zodbconvert"), configuration)
 
 
-def rate(db: Database) -> float:
-    """Return the commits per second."""
-    count, begun = 0, time.monotonic()
-    while time.monotonic() < begun + SECONDS:
-        with db.transaction() as connection:
-            connection.root["n"] = count
-        count += 1
-    return count / (time.monotonic() - begun)
-
-
-@contextmanager
-def first_backup(addresses: str, location: Path) -> Iterator[None]:
-    """Start a first backup, wait until it writes, and abort it at the end of the block."""
-    with subprocess.Popen([*RAFTSTORAGE, "backup", location, "--from", addresses]) as process:
-        while not any(file.stat().st_size for file in location.glob("segments/.*")):
-            if process.poll() is not None:
-                raise RuntimeError("the backup is over: it takes more objects")
-            time.sleep(0.05)
-        yield
-        if process.poll() is not None:
-            raise RuntimeError("the backup is over: it takes more objects")
-        process.kill()
-    shutil.rmtree(location)
-
-
-def measure_commits_during_backup(addresses: str, location: Path, rounds: int) -> None:
-    with open_database(addresses) as db:
-
-        def measure(backs_up: bool) -> float:
-            if not backs_up:
-                return rate(db)
-            with first_backup(addresses, location):
-                return rate(db)
-
-        rate(db)
-        found = measure_alternately({"alone": False, "beside": True}, measure, rounds)
-    kept = ratio(found["beside"], found["alone"])
-    print(f"commits beside a first backup: {kept:.2f} of their speed", flush=True)
-
-
-def main(objects: int = 300_000, megabytes: int = 512, directory: Path = Path(), commits: int = 0) -> None:
+def main(objects: int = 300_000, megabytes: int = 512, directory: Path = Path()) -> None:
     with tempfile.TemporaryDirectory(dir=directory) as temp_dir, LocalCluster(3, f"{temp_dir}/c") as cluster:
         location, addresses = Path(temp_dir), cluster.addresses
         cluster.leader(60)
@@ -123,9 +79,6 @@ def main(objects: int = 300_000, megabytes: int = 512, directory: Path = Path(),
         source, target = FileStorage(str(location / "Data.fs"), read_only=True), ClientStorage(addresses)
         with closing(source), closing(target):
             target.copyTransactionsFrom(source)
-        if commits:
-            measure_commits_during_backup(addresses, location / "backup", commits)
-            return
         back_up = [*RAFTSTORAGE, "backup", location / "backup", "--from", addresses]
         copied = convert(location / "Data.fs", location / "Copy.fs")
         timed("backup", *back_up, base=copied)

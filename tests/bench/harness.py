@@ -51,14 +51,6 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
 
 
-def quantiles(seconds: Sequence[float]) -> str:
-    """Summarize a list of durations as quantiles."""
-    elapsed = sorted(1000 * each for each in seconds)
-    return (
-        f"median {median(elapsed):.1f} ms, p99 {elapsed[len(elapsed) * 99 // 100]:.1f}, longest {elapsed[-1]:.1f}"
-    )
-
-
 def row(*cells: object) -> None:
     """Print a Markdown table row, with numbers rounded to integers."""
     formatted = (f"{cell:,.0f}" if isinstance(cell, float) else str(cell) for cell in cells)

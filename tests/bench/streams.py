@@ -1,10 +1,9 @@
 """Round-trip latency and CPU time of a message on RaftStorage's gRPC transport, compared with grpcio.
 
-    python -m tests.bench.streams [--count 2000] [--pause 0.003] [--beside CHECKOUT] [--rounds 3]
+    python -m tests.bench.streams [--count 2000] [--pause 0.003]
 
 The server is a separate process. `--pause` is the time in seconds between messages, during which the CPU caches go
-cold as they do between the steps of a commit; 0 sends messages back to back. `--beside` names another checkout,
-with an environment in `.venv`, whose copy of this benchmark runs alternately with this copy.
+cold as they do between the steps of a commit; 0 sends messages back to back.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
-import subprocess
 import sys
 import time
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -92,14 +90,7 @@ async def compare(count: int, pause: float, server: Program) -> None:
         print(f"{name}: {await measure(stream, count, pause, server)}", flush=True)
 
 
-def main(count: int = 2000, pause: float = 0.003, other_checkout: str = "", rounds: int = 1) -> None:
-    if other_checkout:
-        argv = ["-m", __spec__.name, "--count", str(count), "--pause", str(pause)]
-        for _ in range(rounds):
-            for checkout in (other_checkout, "."):
-                print(f"-- {checkout}", flush=True)
-                subprocess.run([f"{checkout}/.venv/bin/python", *argv], cwd=checkout, check=True)
-        return
+def main(count: int = 2000, pause: float = 0.003) -> None:
     with asyncio.Runner(loop_factory=new_event_loop) as runner, Program(__spec__.name, "serve") as server:
         runner.run(compare(count, pause, server))
 
