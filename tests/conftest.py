@@ -17,10 +17,9 @@ import signal
 import socket
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -28,16 +27,13 @@ from raftstorage.ops import local
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
 
-from tests.support.polling import pause_after_check
+from tests.support import polling
 
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage
     from raftstorage.ops.local import LocalCluster
 
-T = TypeVar("T")
 
-#: Timeout in seconds for any single wait in a test, long enough for a slow, busy machine.
-DEADLINE = 60.0
 #: Allocations between two garbage collections of the youngest generation. Python's default of 700 costs tests that
 #: build many objects up to a quarter of their time.
 GC_THRESHOLD = 10_000
@@ -189,24 +185,9 @@ def import_from(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Path], No
             del sys.modules[name]
 
 
-def _wait_for(condition: Callable[[], T], what: str, timeout: float = DEADLINE, interval: float = 0.02) -> T:
-    """Return the first true value of `condition()`. Raises AssertionError naming `what` after `timeout`
-    seconds.
-    """
-    deadline = time.monotonic() + timeout
-    while True:
-        started = time.monotonic()
-        value = condition()
-        if value:
-            return value
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {timeout:g} s waiting for {what}; last value: {value!r}")
-        pause_after_check(started, interval)
-
-
 @pytest.fixture(scope="session")
 def wait_for() -> Callable[..., Any]:
-    return _wait_for
+    return polling.wait_for
 
 
 @pytest.fixture(scope="session")

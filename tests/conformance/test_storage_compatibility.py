@@ -16,13 +16,14 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
 from ZEO.ClientStorage import ClientStorage as ZEOStorage
 from ZODB.BaseStorage import BaseStorage, TransactionRecord
-from ZODB.Connection import TransactionMetaData
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
 from ZODB.mvccadapter import MVCCAdapter
 from ZODB.POSException import POSKeyError
 from ZODB.utils import maxtid, p64, z64
+
+from tests.support.commits import commit
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -106,17 +107,9 @@ def storage(disk_directory: Path) -> Iterator[ClientStorage]:
     storage.close()
 
 
-def commit(storage: ClientStorage, serial: bytes, data: bytes) -> bytes:
-    t = TransactionMetaData()
-    storage.tpc_begin(t)
-    storage.store(OID, serial, data, "", t)
-    storage.tpc_vote(t)
-    return storage.tpc_finish(t)
-
-
 def test_optional_arguments_can_be_omitted(storage: ClientStorage) -> None:
-    first = commit(storage, z64, b"one")
-    second = commit(storage, first, b"two")
+    first = commit(storage, {OID: (z64, b"one")})
+    second = commit(storage, {OID: (first, b"two")})
     assert [each["time"] for each in storage.undoLog()] == [TimeStamp(t).timeTime() for t in (second, first)]
     assert storage.undoLog() == storage.undoInfo() == storage.undoLog(0, -20, None)
     assert storage.load(OID) == storage.load(OID, "") == (b"two", second)
@@ -132,8 +125,8 @@ def test_optional_arguments_can_be_omitted(storage: ClientStorage) -> None:
 
 def test_pack_as_zeos_client_is_called(storage: ClientStorage) -> None:
     """`zeopack` and cron jobs: without a time, and with days to go back."""
-    first = commit(storage, z64, b"one")
-    second = commit(storage, first, b"two")
+    first = commit(storage, {OID: (z64, b"one")})
+    second = commit(storage, {OID: (first, b"two")})
     storage.pack(days=1)
     assert storage.loadSerial(OID, first) == b"one"
     storage.pack(time.time() + 1, None, wait=True, days=1)

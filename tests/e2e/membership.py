@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import TracebackType
@@ -17,7 +16,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 
 from tests.support.commands import COMMAND, ForkedProcess, run_command
-from tests.support.polling import pause_after_check
+from tests.support.polling import wait_for
 
 SECONDS = 60.0
 #: Errors after which a membership change can be retried, such as after an election or a restart.
@@ -43,18 +42,7 @@ RETRYABLE_ERRORS = (
 
 def eventually(condition: Callable[[], Any], what: str, seconds: float = SECONDS, interval: float = 0.05) -> Any:
     """Poll `condition` and return its first true value. Retries on CommandError, and fails after `seconds`."""
-    deadline = time.monotonic() + seconds
-    value: Any = None
-    while True:
-        started = time.monotonic()
-        try:
-            if value := condition():
-                return value
-        except CommandError as error:
-            value = error
-        if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {seconds:g} s waiting for {what}; last value: {value!r}")
-        pause_after_check(started, interval)
+    return wait_for(condition, what, seconds, interval, retry_on=(CommandError,))
 
 
 def membership(cluster: LocalCluster) -> pb.MembersReply:

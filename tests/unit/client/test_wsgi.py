@@ -14,15 +14,14 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit.reservations import holds_reservation
 from ZODB.POSException import ConflictError
 
-from tests.support.in_process import Nodes
+from tests.unit.node.databases import start_nodes
 
 _names = (f"db{number}" for number in itertools.count())
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    with contextlib.closing(Nodes(tmp_path_factory.mktemp("node"), count=1, max_reservation_ms=600_000)) as nodes:
-        nodes.wait_for_features()
+    with start_nodes(tmp_path_factory.mktemp("node"), 1, max_reservation_ms=600_000) as nodes:
         yield nodes
 
 

@@ -69,9 +69,3 @@ def open_client(cluster: BlobCluster) -> Iterator[Callable[..., ClientStorage]]:
 @pytest.fixture
 def storage(open_client: Callable[..., ClientStorage], home: Path) -> ClientStorage:
     return open_client(home)
-
-
-@pytest.fixture
-def db_address(disk_directory: Path) -> str:
-    """Return the address of a new embedded database."""
-    return f"embedded:{disk_directory}/database"

@@ -19,7 +19,7 @@ from raftstorage.client.cluster.admin import (
 )
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.embedded.helpers import commit
+from tests.support.commits import commit_new
 
 
 @pytest.fixture
@@ -27,8 +27,8 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """A database with two transactions."""
     db_address = f"embedded:{tmp_path / 'database'}"
     with closing(ClientStorage(db_address)) as storage:
-        commit(storage, b"one")
-        commit(storage, b"two")
+        commit_new(storage, b"one")
+        commit_new(storage, b"two")
         found = Cluster(db_address, name="backup", read_only=True)
         found.open(timeout=10)
         yield found

@@ -11,8 +11,8 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import catch_up
 from raftstorage.client.cluster import cluster as cluster_module
 from raftstorage.proto import storage_pb2 as pb
-from ZODB.Connection import TransactionMetaData
 
+from tests.support.commits import commit
 from tests.unit.conftest import FakeCluster, Node, run_in_loop, tid_of
 
 X, Y = tid_of(1), tid_of(2)
@@ -113,18 +113,14 @@ def test_a_linearizable_client_fails_a_load_but_not_the_end_of_a_transaction(clu
     assert storage.load(X) == (b"elsewhere", tid)
 
 
-def commit(storage: ClientStorage) -> bytes:
-    transaction = TransactionMetaData()
-    storage.tpc_begin(transaction)
-    storage.store(storage.new_oid(), None, b"own", "", transaction)
-    storage.tpc_vote(transaction)
-    return storage.tpc_finish(transaction)
+def commit_own(storage: ClientStorage) -> bytes:
+    return commit(storage, {storage.new_oid(): (None, b"own")})
 
 
 def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferral(
     cluster, storage, start_batching
 ):
-    commit(storage)
+    commit_own(storage)
     assert storage.lastTransaction() and catch_ups(cluster) == []
     sending, resume, run = threading.Event(), threading.Event(), storage.cluster._run
 
@@ -135,7 +131,7 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
         return run(name, *arguments)
 
     with mock.patch.object(storage.cluster, "_run", delay_finish), ThreadPoolExecutor(1) as pool:
-        committing = pool.submit(commit, storage)
+        committing = pool.submit(commit_own, storage)
         assert sending.wait(30)
         for node in cluster.nodes.values():
             node.held = []
@@ -143,5 +139,5 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
         assert storage.lastTransaction() == other
         resume.set()
         assert committing.result(30) > other
-    commit(storage)
+    commit_own(storage)
     assert [each.finish.defers for each in cluster.nodes[1].seen if each.HasField("finish")] == [True, True, False]

@@ -27,6 +27,7 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64
 
+from tests.support.commits import commit
 from tests.support.transaction_parts import join_parts
 from tests.unit.conftest import FakeCluster
 
@@ -51,17 +52,8 @@ def body_of(*sizes: int, checks: int = 0, tid: bytes = b"", part_bytes: int = 0)
 
 
 def store(storage: Any, *sizes: int, func: Callable[[bytes], object] = lambda tid: None) -> bytes:
-    transaction = TransactionMetaData()
-    storage.tpc_begin(transaction)
-    try:
-        for oid, record in records(*sizes).items():
-            storage.store(oid, bytes(8), record.data, "", transaction)
-        storage.tpc_vote(transaction)
-        tid: bytes = storage.tpc_finish(transaction, func)
-    except BaseException:
-        storage.tpc_abort(transaction)
-        raise
-    return tid
+    changes = {oid: (bytes(8), record.data) for oid, record in records(*sizes).items()}
+    return commit(storage, changes, on_finish=func)
 
 
 def kinds(cluster: FakeCluster, node: int) -> list[str]:

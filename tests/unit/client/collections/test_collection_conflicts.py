@@ -22,6 +22,7 @@ from raftstorage.client.collections import Collection, StillReferred, each
 from raftstorage.client.collections.indexing import repair
 from ZODB.POSException import InvalidObjectReference
 
+from tests.support.commits import commit_connection
 from tests.unit.client.collections.library import Author, Book
 
 
@@ -58,10 +59,6 @@ def add_many(connection: Any, first: int) -> None:
     connection.root["books"].update(Book(number, f"1{number:04}") for number in range(first, first + 200, 2))
 
 
-def commit(connection: Any) -> None:
-    connection.transaction_manager.commit()
-
-
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize(
     ("before", "after"), [({}, {"note": None}), ({"note": None}, {}), ({"note": 1}, {"note": True})], ids=str
@@ -79,9 +76,9 @@ def test_a_change_that_compares_equal_is_not_lost(db: Database, before: Any, aft
     with two(db) as connections:
         store(connections[0], after)
         connections[1].root["books"][1].title = "changed"
-        commit(connections[first])
+        commit_connection(connections[first])
         with pytest.raises(ConflictError):
-            commit(connections[1 - first])
+            commit_connection(connections[1 - first])
 
 
 @dataclass
@@ -107,9 +104,9 @@ def test_a_value_replaced_by_an_equal_value_is_not_lost(db: Database) -> None:
         with two(db) as (one, other):
             one.root["books"][number].shelf = after
             other.root["books"][number].title = "changed"
-            commit(one)
+            commit_connection(one)
             with pytest.raises(ConflictError):
-                commit(other)
+                commit_connection(other)
 
 
 def test_unchanged_values_do_not_prevent_an_undo(db: Database) -> None:
@@ -132,9 +129,9 @@ def test_storing_an_unchanged_member_conflicts(db: Database, name: str, value: A
         both[0].root["books"][1]._p_activate()
         setattr(both[0].root["books"][1], name, value)
         both[1].root["books"][1].price = 5
-        commit(both[first])
+        commit_connection(both[first])
         with pytest.raises(ConflictError):
-            commit(both[1 - first])
+            commit_connection(both[1 - first])
 
 
 def test_conflict_is_resolved_after_the_indexes_left_the_cache(db: Database) -> None:
@@ -143,8 +140,8 @@ def test_conflict_is_resolved_after_the_indexes_left_the_cache(db: Database) -> 
             add_many(connection, first)
             connection.savepoint()
             connection.cache.minimize()
-        commit(one)
-        commit(other)
+        commit_connection(one)
+        commit_connection(other)
     with db.transaction() as connection:
         assert len(connection.root["books"]) == 400
 
@@ -159,9 +156,9 @@ def test_collection_created_in_a_conflicting_transaction_is_complete(db: Databas
         other.root["new"] = new
         if is_last:  # objects saved by a savepoint are stored oldest first
             other.savepoint()
-        commit(one)
+        commit_connection(one)
         with pytest.raises(ConflictError):
-            commit(other)
+            commit_connection(other)
 
 
 def test_revert_in_a_conflicting_transaction_is_complete(db: Database) -> None:
@@ -176,9 +173,9 @@ def test_revert_in_a_conflicting_transaction_is_complete(db: Database) -> None:
         with db.at(made.tid) as then:
             other.revert(then.root["books"])
         add_many(other, 1001)
-        commit(one)
+        commit_connection(one)
         with pytest.raises(ConflictError):
-            commit(other)
+            commit_connection(other)
 
 
 def test_an_index_is_not_ready_if_others_may_have_added_members(db: Database) -> None:
@@ -187,8 +184,8 @@ def test_an_index_is_not_ready_if_others_may_have_added_members(db: Database) ->
     with two(db) as (one, other):
         one.root["empty"].add(Book(1, "one"))
         assert other.root["empty"].declare(key="isbn", indexes=["title"])
-        commit(one)
-        commit(other)
+        commit_connection(one)
+        commit_connection(other)
     with db.transaction() as connection:
         assert connection.root["empty"].find(title="one").count() == 1
 
@@ -198,9 +195,9 @@ def test_members_added_concurrently_with_a_declaration(db: Database) -> None:
         add_many(one, 1000)
         add_many(other, 1001)
         one.root["books"].declare(key="isbn", indexes=["title", "price"])
-        commit(one)
+        commit_connection(one)
         with pytest.raises(ConflictError):
-            commit(other)
+            commit_connection(other)
     with db.transaction() as connection:
         connection.root["books"].rebuild()
 
@@ -257,12 +254,12 @@ def test_custom_conflict_resolution_keeps_the_indexes_consistent(
     with two(db) as (one, other):
         one.root["counter"].total, one.root["counter"].name = 150, "theirs"
         other.root["counter"].total = 250
-        commit(one)
+        commit_connection(one)
         if resolved:
-            commit(other)
+            commit_connection(other)
         else:
             with pytest.raises(ConflictError):
-                commit(other)
+                commit_connection(other)
     with db.transaction() as connection:
         assert connection.root["counter"].total == (399 if resolved else 150)
         del connection.root["counter"]
@@ -279,9 +276,9 @@ def test_list_reassigned_to_a_member_while_it_changes_concurrently(db: Database,
     with two(db) as both:
         both[0].root["new"][2].tags = both[0].root["new"][1].tags
         both[1].root["new"][1].tags.append("b")
-        commit(both[first])
+        commit_connection(both[first])
         with pytest.raises(ConflictError):
-            commit(both[1 - first])
+            commit_connection(both[1 - first])
 
 
 def test_concurrently_referenced_object_cannot_be_removed(db: Database) -> None:
@@ -295,9 +292,9 @@ def test_concurrently_referenced_object_cannot_be_removed(db: Database) -> None:
         one.root["novels"].add(Book(3, author=one.root["authors"]["Ada"]))
         other.root["novels"].add(Book(4, author=other.root["authors"]["Bob"]))  # in the same index leaf
         other.root["authors"].remove(other.root["authors"]["Ada"])
-        commit(one)
+        commit_connection(one)
         with pytest.raises(StillReferred):
-            commit(other)
+            commit_connection(other)
 
 
 def test_rebuild_completes_under_continuous_writes(db: Database) -> None:
@@ -337,9 +334,9 @@ def test_custom_conflict_resolution_does_not_drop_a_foreign_key(db: Database) ->
     with two(db) as (one, other):
         one.root["new"].add(Book(1, shelf=one.root["tallies"]["one"]))
         other.root["tallies"]["one"].total += 1
-        commit(one)
+        commit_connection(one)
         with pytest.raises(ConflictError):
-            commit(other)
+            commit_connection(other)
 
 
 def test_rebuild_keeps_its_repairs_after_an_index_conflict(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,13 +6,9 @@ from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 from raftstorage.client.collections import Collection, StillReferred, each
 
+from tests.support.commits import commit_connection
 from tests.unit.client.collections.invoices import Thing
 from tests.unit.client.collections.thresholds import each_threshold, set_thresholds
-
-
-def commit(connection):
-    connection.transaction_manager.commit()
-    return connection.db().storage.lastTransaction()
 
 
 @pytest.fixture
@@ -21,7 +17,7 @@ def books(connection):
     books = Collection(Thing, key="n", indexes=["author", each("editors")], protects=["author", "editors"])
     connection.root.books = books
     books.add(Thing(n=1, author=None, editors=PersistentList(), notes=[]))
-    commit(connection)
+    commit_connection(connection)
     return books
 
 
@@ -52,7 +48,7 @@ REFERENCES = {
 def test_a_first_reference_protects(connection, books, monkeypatch, refer, cls, threshold):
     set_thresholds(monkeypatch, threshold)
     author = connection.root.authors.add(cls())
-    commit(connection)
+    commit_connection(connection)
     REFERENCES[refer](books, author)
     with pytest.raises(StillReferred):
         connection.root.authors.remove(author)
@@ -61,9 +57,9 @@ def test_a_first_reference_protects(connection, books, monkeypatch, refer, cls, 
 @pytest.mark.parametrize("way", ["undo", "revert", "copy"])
 def test_a_reference_to_an_object_that_is_no_member_can_be_restored(connection, books, way):
     books[1].author = Thing(name="guest")
-    start = commit(connection)
+    start = commit_connection(connection)
     books[1].author = None
-    tid = commit(connection)
+    tid = commit_connection(connection)
     with connection.db().at(start) as past:
         if way == "undo":
             connection.db().undo(tid)
@@ -71,23 +67,23 @@ def test_a_reference_to_an_object_that_is_no_member_can_be_restored(connection, 
             connection.revert(past.root.books)
         else:
             books = connection.root.copy = connection.copy(past.root.books)
-    commit(connection)
+    commit_connection(connection)
     assert (books[1].author.name, books.check()) == ("guest", [])
 
 
 def test_a_revert_needs_the_removed_object_back(connection, books):
     authors = connection.root.authors
     ada = books[1].author = authors.add(Thing())
-    start = commit(connection)
+    start = commit_connection(connection)
     books.remove(1)
     authors.remove(ada)
-    commit(connection)
+    commit_connection(connection)
     with connection.db().at(start) as past:
         connection.revert(past.root.books)
         with pytest.raises(StillReferred, match="has since been removed"):
-            commit(connection)
+            commit_connection(connection)
         connection.abort()
         connection.revert(past.root.books)
         connection.revert(past.root.authors)
-    commit(connection)
+    commit_connection(connection)
     assert books[1].author in authors

@@ -33,6 +33,7 @@ from ZODB.POSException import (
 from ZODB.tests.util import P
 from ZODB.utils import z64
 
+from tests.support.commits import commit
 from tests.unit.client.objects.sample_classes import (
     CallsWhenStored,
     Car,
@@ -184,13 +185,7 @@ def test_a_weak_reference_is_stored_again_after_a_conflict(db: Any) -> None:
 
 def put(db: Any, oid: int, record: bytes) -> None:
     """Store a raw record."""
-    from ZODB.Connection import TransactionMetaData
-
-    data = TransactionMetaData()
-    db.storage.tpc_begin(data)
-    db.storage.store(oid.to_bytes(8), bytes(8), record, "", data)
-    db.storage.tpc_vote(data)
-    db.storage.tpc_finish(data)
+    commit(db.storage, {oid.to_bytes(8): (bytes(8), record)})
 
 
 def test_error_names_the_object_that_cannot_be_loaded(db: Any) -> None:

@@ -15,9 +15,9 @@ from raftstorage.client import errors
 from raftstorage.client.routing.retry import Call, Response, Signal, StreamLost, retry_after_seconds
 from raftstorage.client.storage.errors import StorageBusy, StorageFull, failure_to_error
 from raftstorage.proto import storage_pb2 as pb
-from ZODB.Connection import TransactionMetaData
 from ZODB.MappingStorage import MappingStorage
 
+from tests.support.commits import commit
 from tests.support.flows import COMMIT, COMMITTED, FINISH, RECORD, FlowDriver, failure, retry_later
 
 Z64 = b"\0" * 8
@@ -229,16 +229,8 @@ def test_busy_is_retried_by_transaction_loops_and_full_is_not() -> None:
     assert not isinstance(full, rc.ClientDisconnected)
 
 
-def commit(storage: Any, oid: bytes) -> None:
-    transaction = TransactionMetaData()
-    storage.tpc_begin(transaction)
-    try:
-        storage.store(oid, Z64, b"data", "", transaction)
-        storage.tpc_vote(transaction)
-        storage.tpc_finish(transaction)
-    except BaseException:
-        storage.tpc_abort(transaction)
-        raise
+def create(storage: Any, oid: bytes) -> None:
+    commit(storage, {oid: (Z64, b"data")})
 
 
 @pytest.mark.parametrize(("reason", "error"), [(pb.BUSY, rc.StorageBusy), (pb.STORAGE_FULL, rc.StorageFull)])
@@ -259,24 +251,17 @@ def test_a_storage_raises_the_error_and_stays_usable(
     storage.cluster.wait_timeout = 3
     cluster.fail_next["vote"] = [reason] * 1000
     with pytest.raises(error):
-        commit(storage, oid)
+        create(storage, oid)
     retried = registry.get_sample_value("raftstorage_client_retries_total", {"storage": "test", "call": "vote"})
     assert (read_metric(), retried) == (3, 2)
     cluster.fail_next["vote"] = []
-    commit(storage, oid)
+    create(storage, oid)
     assert storage.load(oid)[0] == b"data"
 
 
 def source(transactions: int) -> tuple[MappingStorage, list[bytes]]:
     found = MappingStorage()
-    tids = []
-    for number in range(1, transactions + 1):
-        transaction = TransactionMetaData()
-        found.tpc_begin(transaction)
-        found.store(number.to_bytes(8), Z64, b"data", "", transaction)
-        found.tpc_vote(transaction)
-        tids.append(found.tpc_finish(transaction))
-    return found, tids
+    return found, [commit(found, {number.to_bytes(8): (Z64, b"data")}) for number in range(1, transactions + 1)]
 
 
 def test_a_restore_resumes_after_a_rejection(cluster: Any, storage: Any) -> None:

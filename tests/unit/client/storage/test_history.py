@@ -11,7 +11,7 @@ from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64, z64
 
-from tests.unit.client.storage.helpers import commit
+from tests.support.commits import commit
 from tests.unit.conftest import FakeCluster, Node
 
 OID = p64(1)

@@ -26,7 +26,7 @@ from zc.zlibstorage import ZlibStorage
 from ZODB.POSException import ConflictError, StorageTransactionError
 from ZODB.tests.hexstorage import HexStorage
 
-from tests.support.in_process import Nodes
+from tests.unit.node.databases import start_nodes
 
 APIS = {
     "zodb": ZODB.DB,
@@ -40,8 +40,7 @@ both_apis = pytest.mark.parametrize("api", ["zodb", "open"])
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    with contextlib.closing(Nodes(tmp_path_factory.mktemp("node"), count=1, max_reservation_ms=600_000)) as nodes:
-        nodes.wait_for_features()
+    with start_nodes(tmp_path_factory.mktemp("node"), 1, max_reservation_ms=600_000) as nodes:
         yield nodes
 
 

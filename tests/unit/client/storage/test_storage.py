@@ -19,6 +19,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle
 from ZODB.utils import load_current, maxtid
 
+from tests.support import commits
+
 Z64 = b"\0" * 8
 
 
@@ -41,14 +43,7 @@ def begin(storage: Any, oid: bytes, serial: bytes, data: bytes) -> TransactionMe
 def commit(
     storage: Any, oid: bytes, serial: bytes = Z64, data: bytes = b"data", func: Any = lambda tid: None
 ) -> bytes:
-    transaction = begin(storage, oid, serial, data)
-    try:
-        storage.tpc_vote(transaction)
-        tid: bytes = storage.tpc_finish(transaction, func)
-    except BaseException:
-        storage.tpc_abort(transaction)
-        raise
-    return tid
+    return commits.commit(storage, {oid: (serial, data)}, on_finish=func)
 
 
 class Wrapper:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 from raftstorage.client import ClientStorage, RecordTooLarge
@@ -13,7 +13,8 @@ from ZODB.tests.ConflictResolution import PCounter
 from ZODB.tests.StorageTestBase import zodb_unpickle
 from ZODB.utils import p64, u64, z64
 
-from tests.unit.client.storage.helpers import commit, counter
+from tests.support.commits import commit, commit_with
+from tests.unit.client.storage.helpers import counter
 
 
 @pytest.fixture
@@ -21,24 +22,6 @@ def storage(db_address: str) -> Iterator[ClientStorage]:
     client = ClientStorage(db_address)
     yield client
     client.close()
-
-
-def commit_as(
-    storage: ClientStorage,
-    tid: bytes | None,
-    store: Callable[[TransactionMetaData], object],
-    before_finish: Callable[[], object] = lambda: None,
-) -> bytes:
-    t = TransactionMetaData()
-    storage.tpc_begin(t, tid)
-    try:
-        store(t)
-        storage.tpc_vote(t)
-        before_finish()
-        return storage.tpc_finish(t)
-    except BaseException:
-        storage.tpc_abort(t)
-        raise
 
 
 def test_a_transaction_that_restores_stores_deletes_and_undoes(storage: ClientStorage) -> None:
@@ -67,9 +50,9 @@ def test_store_with_an_explicit_tid_detects_an_earlier_change(storage: ClientSto
     second = commit(storage, {p64(1): (first, b"second")})
     tid = p64(u64(second) + 1000)
     with pytest.raises(POSException.ConflictError):
-        commit_as(storage, tid, lambda t: storage.store(p64(1), first, b"stale", "", t))
+        commit_with(storage, lambda t: storage.store(p64(1), first, b"stale", "", t), tid=tid)
     assert storage.load(p64(1)) == (b"second", second)
-    assert commit_as(storage, tid, lambda t: storage.store(p64(1), second, b"third", "", t)) == tid
+    assert commit_with(storage, lambda t: storage.store(p64(1), second, b"third", "", t), tid=tid) == tid
 
 
 def test_store_with_an_explicit_tid_detects_a_change_after_the_vote(
@@ -78,10 +61,10 @@ def test_store_with_an_explicit_tid_detects_a_change_after_the_vote(
     other = ClientStorage(db_address)
     first = commit(storage, {p64(1): (z64, b"first")})
     with pytest.raises(POSException.ConflictError):
-        commit_as(
+        commit(
             storage,
-            p64(u64(first) + (1 << 40)),
-            lambda t: storage.store(p64(1), first, b"stale", "", t),
+            {p64(1): (first, b"stale")},
+            tid=p64(u64(first) + (1 << 40)),
             before_finish=lambda: commit(other, {p64(1): (first, b"second")}),
         )
     other.close()
@@ -111,7 +94,7 @@ def test_conflicts_with_an_explicit_tid_are_resolved(storage: ClientStorage) -> 
     first = commit(storage, {p64(1): (z64, counter(1))})
     second = commit(storage, {p64(1): (first, counter(11))})
     tid = p64(u64(second) + 1000)
-    commit_as(storage, tid, lambda t: storage.store(p64(1), first, counter(101), "", t))
+    commit_with(storage, lambda t: storage.store(p64(1), first, counter(101), "", t), tid=tid)
     data, serial = storage.load(p64(1))
     merged = zodb_unpickle(data)
     assert isinstance(merged, PCounter)
@@ -121,10 +104,10 @@ def test_conflicts_with_an_explicit_tid_are_resolved(storage: ClientStorage) -> 
 def test_restored_records_are_not_checked_for_conflicts(storage: ClientStorage) -> None:
     """This matches FileStorage, with or without an explicit tid."""
     first = commit(storage, {p64(1): (z64, b"first")})
-    second = commit_as(storage, None, lambda t: storage.restore(p64(1), z64, b"second", "", None, t))
+    second = commit_with(storage, lambda t: storage.restore(p64(1), z64, b"second", "", None, t))
     assert storage.load(p64(1)) == (b"second", second)
     third = p64(u64(second) + 1000)
-    commit_as(storage, third, lambda t: storage.restore(p64(1), first, b"third", "", None, t))
+    commit_with(storage, lambda t: storage.restore(p64(1), first, b"third", "", None, t), tid=third)
     assert storage.load(p64(1)) == (b"third", third)
 
 
@@ -132,7 +115,7 @@ def test_transactions_before_an_oversized_one_are_restored(storage: ClientStorag
     source = MappingStorage()
     sizes = (10, 11, 12, 1001, 13)
     storage.cluster.limits.max_record_bytes = 1000
-    tids = [commit_as(source, None, lambda t, n=n: source.store(p64(n), z64, bytes(n), "", t)) for n in sizes]
+    tids = [commit_with(source, lambda t, n=n: source.store(p64(n), z64, bytes(n), "", t)) for n in sizes]
     with pytest.raises(RecordTooLarge, match=f"of transaction {tids[3].hex()}"):
         storage.copyTransactionsFrom(source)
     assert [each.tid for each in storage.iterator()] == tids[:3]

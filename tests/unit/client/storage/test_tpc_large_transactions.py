@@ -25,8 +25,9 @@ from ZODB.tests.ConflictResolution import PCounter
 from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle
 from ZODB.utils import p64, z64
 
+from tests.support.commits import commit
 from tests.support.transaction_parts import join_parts
-from tests.unit.client.storage.helpers import commit, undo
+from tests.unit.client.storage.helpers import undo
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import p64, z64
 
-from tests.unit.client.storage.helpers import commit
+from tests.support.commits import commit
 
 MAX_LENGTH = 65_535
 

@@ -28,7 +28,8 @@ from raftstorage.ops.local import free_ports
 from transaction.interfaces import TransientError
 from ZODB.POSException import ConflictError, StorageTransactionError
 
-from tests.support.in_process import SECONDS, Nodes
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import start_nodes
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
@@ -52,8 +53,7 @@ _names = (f"db{number}" for number in itertools.count())
 
 @pytest.fixture(scope="module")
 def three_nodes(tmp_path_factory):
-    with contextlib.closing(Nodes(tmp_path_factory.mktemp("nodes"), **OPTIONS)) as nodes:
-        nodes.wait_for_features()
+    with start_nodes(tmp_path_factory.mktemp("nodes"), 3, **OPTIONS) as nodes:
         yield nodes
 
 
@@ -150,8 +150,7 @@ def site(request, tmp_path, event, monkeypatch):
     monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
     monkeypatch.setattr("raftstorage.client.storage.commit.waiting_threads.STALL_SECONDS", 600)
     if event.startswith("rollback"):
-        with contextlib.closing(Nodes(tmp_path, count=1, **OPTIONS)) as nodes:
-            nodes.wait_for_features()
+        with start_nodes(tmp_path, 1, **OPTIONS) as nodes:
             yield Site(nodes, tmp_path, copies_disk=True)
     else:
         yield Site(request.getfixturevalue("three_nodes"), tmp_path, copies_disk=False)

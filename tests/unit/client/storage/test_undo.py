@@ -23,7 +23,8 @@ from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle
 from ZODB.utils import p64, u64, z64
 from zope.interface.verify import verifyObject
 
-from tests.unit.client.storage.helpers import commit, counter, undo
+from tests.support.commits import commit
+from tests.unit.client.storage.helpers import counter, undo
 
 
 @pytest.fixture

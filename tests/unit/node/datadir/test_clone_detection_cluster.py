@@ -15,7 +15,7 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.versions import VERSIONS
 from raftstorage.ops.local import free_ports
 
-from tests.unit.node.peers.peer_nodes import until
+from tests.support.polling import until
 
 
 @pytest.mark.parametrize("number", [1, 3], ids=["dialing node", "dialed node"])

@@ -47,7 +47,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import StorageError
 from ZODB.utils import z64
 
-from tests.unit.node.embedded.helpers import commit, directory, locked
+from tests.support.commits import commit_new
+from tests.unit.node.embedded.helpers import directory, locked
 
 # ---- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -80,7 +81,7 @@ def test_the_directory_entries_of_a_new_database_are_durable(
 def test_a_copy_of_a_database_gets_its_own_timeline(db_address: str, tmp_path: Path) -> None:
     def history(where: str) -> str:
         with closing(ClientStorage(where)) as storage:
-            commit(storage, b"data")
+            commit_new(storage, b"data")
         with closing(ClientStorage(where)) as storage:
             return storage.cluster.history
 
@@ -92,7 +93,7 @@ def test_a_copy_of_a_database_gets_its_own_timeline(db_address: str, tmp_path: P
 def test_a_closed_database_releases_its_node_from_memory(db_address: str) -> None:
     """A program may open thousands of directories, one for each test or each customer."""
     storage = ClientStorage(db_address)
-    commit(storage, b"data")
+    commit_new(storage, b"data")
     node = weakref.ref(node_module._directories[directory(db_address).resolve()].node)
     storage.close()
     del storage
@@ -102,10 +103,10 @@ def test_a_closed_database_releases_its_node_from_memory(db_address: str) -> Non
 
 def test_a_small_database_uses_little_disk_space_and_has_a_short_log(db_address: str) -> None:
     storage = ClientStorage(db_address)
-    commit(storage, b"small")
+    commit_new(storage, b"small")
     assert sum(path.stat().st_blocks * 512 for path in directory(db_address).rglob("*")) < 2_000_000
     for _ in range(10):
-        commit(storage, b"large" * 50_000)
+        commit_new(storage, b"large" * 50_000)
     log = directory(db_address) / "log"
     assert sum(path.stat().st_size for path in log.iterdir()) > 2_500_000
     storage.close()
@@ -150,7 +151,7 @@ def test_many_threads_open_commit_and_close_concurrently(db_address: str) -> Non
         for turn in range(4):
             storage = ClientStorage(db_address)
             data = b"%d %d" % (number, turn)
-            done.append((commit(storage, data), data))
+            done.append((commit_new(storage, data), data))
             storage.close()
             storage.close()  # a second close must not release another storage's handle
         return done
@@ -166,7 +167,7 @@ def test_many_threads_open_commit_and_close_concurrently(db_address: str) -> Non
 
 def test_a_read_only_storage_sees_committed_data(db_address: str) -> None:
     storage = ClientStorage(db_address)
-    oid = commit(storage, b"here")
+    oid = commit_new(storage, b"here")
     storage.close()
     storage = ClientStorage(db_address, read_only=True)
     assert storage.load(oid)[0] == b"here"
@@ -178,9 +179,8 @@ def test_limits_apply_only_while_the_database_is_open(db_address: str) -> None:
     other = ClientStorage(db_address)  # inherits the current limits
     for storage in (small, other):
         with pytest.raises(RecordTooLarge, match=r"has 1001 bytes, the limit is 1000: .*--max-record-bytes"):
-            commit(storage, b"x" * 1001)
-        storage.tpc_abort(storage.tpc_transaction())
-    oid = commit(other, b"x" * 1000)
+            commit_new(storage, b"x" * 1001)
+    oid = commit_new(other, b"x" * 1000)
     ClientStorage(db_address, max_record_bytes=1000).close()
     with pytest.raises(EmbeddedError, match=f"^{directory(db_address)} .* with max_record_bytes 1000, not 2000$"):
         ClientStorage(db_address, max_record_bytes=2000)
@@ -189,7 +189,7 @@ def test_limits_apply_only_while_the_database_is_open(db_address: str) -> None:
     assert not locked(db_address)
 
     large = ClientStorage(db_address, max_record_bytes=20 << 20)
-    again = commit(large, b"x" * (17 << 20))
+    again = commit_new(large, b"x" * (17 << 20))
     large.close()
     storage = ClientStorage(db_address)  # stored records may exceed the limit for new records
     assert [len(storage.load(each)[0]) for each in (oid, again)] == [1000, 17 << 20]
@@ -200,7 +200,7 @@ def test_the_node_also_enforces_its_limits(db_address: str) -> None:
     storage = ClientStorage(db_address, max_record_bytes=1000)
     storage.cluster.limits.max_record_bytes = 0  # as if the client had no limits
     with pytest.raises(RecordTooLarge, match=r"record of object [0-9a-f]{16} has 1001 bytes; 1000 are allowed"):
-        commit(storage, b"x" * 1001)
+        commit_new(storage, b"x" * 1001)
     storage.close()
 
 
@@ -291,7 +291,7 @@ def write_membership(address: str, *voters: int) -> None:
 
 def test_a_node_with_other_members_only_in_its_log_cannot_be_embedded(db_address: str) -> None:
     storage = ClientStorage(db_address)
-    oid = commit(storage, b"kept")
+    oid = commit_new(storage, b"kept")
     storage.close()
     write_membership(db_address, 1, 2)
     for _ in range(2):
@@ -310,7 +310,7 @@ def test_a_node_whose_other_members_were_removed_in_its_log_can_be_embedded(db_a
     opened.close()
     write_membership(db_address, 1)
     storage = ClientStorage(db_address)
-    commit(storage, b"taken")
+    commit_new(storage, b"taken")
     storage.close()
 
 
@@ -331,7 +331,7 @@ def test_a_file_is_rejected_as_a_directory(tmp_path: Path) -> None:
 
 def test_a_corrupt_database_is_rejected_and_unlocked(db_address: str) -> None:
     storage = ClientStorage(db_address)
-    commit(storage, b"x" * 1000)
+    commit_new(storage, b"x" * 1000)
     storage.close()
     current = directory(db_address) / "db" / "CURRENT"
     content = current.read_bytes()
@@ -363,7 +363,7 @@ def failing_disk(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
 def test_a_failed_write_stops_the_node_but_not_the_process(db_address: str, failing_disk: threading.Event) -> None:
     storage, other = ClientStorage(db_address, cache_size=0), ClientStorage(db_address, cache_size=0)
-    oid = commit(storage, b"before")
+    oid = commit_new(storage, b"before")
     failing_disk.set()
     begun = time.monotonic()
     meta = TransactionMetaData()
@@ -385,7 +385,7 @@ def test_a_failed_write_stops_the_node_but_not_the_process(db_address: str, fail
     assert again.load(oid) == (b"unsure", tid)
     storage.close()
     other.close()
-    commit(again, b"after")
+    commit_new(again, b"after")
     again.close()
     assert not locked(db_address)
 
@@ -423,7 +423,7 @@ def test_a_directory_that_was_moved_away_and_back_is_used_again(
 ) -> None:
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.POLL_INTERVAL_SECONDS", 0.05)
     storage = ClientStorage(db_address, cache_size=0)
-    oid = commit(storage, b"before")
+    oid = commit_new(storage, b"before")
 
     def serial() -> bytes | None:
         try:
@@ -439,7 +439,7 @@ def test_a_directory_that_was_moved_away_and_back_is_used_again(
         storage.history(oid)
     moved.rename(directory(db_address))
     wait_for(lambda: serial() == was, "the database to become usable again")
-    commit(storage, b"after")
+    commit_new(storage, b"after")
     storage.close()
 
 
@@ -449,7 +449,7 @@ def test_a_write_that_fails_in_a_moved_directory_names_the_cause(
     """The write fails before the periodic check of the directory runs."""
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.POLL_INTERVAL_SECONDS", 3600)
     with closing(ClientStorage(db_address, cache_size=0)) as storage:
-        oid = commit(storage, b"before")
+        oid = commit_new(storage, b"before")
 
         def move_and_fail(*arguments: object, **options: object) -> None:
             directory(db_address).rename(directory(db_address).with_name("away"))
@@ -457,7 +457,7 @@ def test_a_write_that_fails_in_a_moved_directory_names_the_cause(
 
         monkeypatch.setattr(Wal, "_append", move_and_fail)
         with pytest.raises((EmbeddedError, CommitOutcomeUnknown)):
-            commit(storage, b"after")
+            commit_new(storage, b"after")
         with pytest.raises(EmbeddedError, match="was moved or removed"):
             storage.history(oid)
 
@@ -501,7 +501,7 @@ def test_a_nearly_full_disk_rejects_writes_but_allows_reads(
 
 def test_an_unreadable_database_stops_the_node(db_address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = ClientStorage(db_address, cache_size=0)
-    oid = commit(storage, b"before")
+    oid = commit_new(storage, b"before")
 
     def damaged(*_: object) -> None:
         raise EngineError("the stored value is damaged")
@@ -546,7 +546,7 @@ def test_closing_during_a_commit_does_not_report_the_commit_as_aborted(
     db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = ClientStorage(db_address)
-    oid = commit(storage, b"before")
+    oid = commit_new(storage, b"before")
     entered, leave = threading.Event(), threading.Event()
     write_many = Wal.write_many
 
@@ -558,7 +558,7 @@ def test_closing_during_a_commit_does_not_report_the_commit_as_aborted(
     monkeypatch.setattr(Wal, "write_many", write)
     monkeypatch.setattr(log_writer, "MAX_INLINE_SYNC_SECONDS", -1.0)  # as if the disk had been slow before
     with ThreadPoolExecutor(2) as pool:
-        outcome = pool.submit(commit, storage, b"under way")
+        outcome = pool.submit(commit_new, storage, b"under way")
         assert entered.wait(30)
         closing = pool.submit(storage.close)
         with pytest.raises(CommitOutcomeUnknown, match="closed"):

@@ -12,7 +12,7 @@ from raftstorage.node.datadir.disk_space import DiskUsage
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import z64
 
-from tests.unit.node.embedded.helpers import commit
+from tests.support.commits import commit_new
 
 MIB = 1 << 20
 DISK = 100 * MIB
@@ -43,5 +43,5 @@ def test_a_pack_frees_space_on_a_full_disk(db_address: str, monkeypatch: pytest.
     storage.pack(time.time(), None, gc=False)
     storage.cluster.wait_timeout = 60.0
     for _ in range(5):
-        commit(storage, os.urandom(4 * MIB))
+        commit_new(storage, os.urandom(4 * MIB))
     storage.close()

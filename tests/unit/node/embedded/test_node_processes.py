@@ -11,7 +11,8 @@ from typing import Any
 import ZODB
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, EmbeddedError
 
-from tests.unit.node.embedded.helpers import commit, directory
+from tests.support.commits import commit_new
+from tests.unit.node.embedded.helpers import directory
 
 
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -58,13 +59,13 @@ def test_missing_node_dependencies_give_installation_advice(db_address: str) -> 
 
 def test_a_directory_deleted_while_in_use_accepts_no_more_commits(db_address: str, wait_for: Any) -> None:
     storage = ClientStorage(db_address)
-    commit(storage, b"before")
+    commit_new(storage, b"before")
     while directory(db_address).exists():  # the node may create a file meanwhile
         shutil.rmtree(directory(db_address), ignore_errors=True)
 
     def refused() -> bool:
         try:
-            commit(storage, b"nobody finds this again")
+            commit_new(storage, b"nobody finds this again")
         except (EmbeddedError, CommitOutcomeUnknown) as error:  # one commit may have been in flight
             # The node may fail on a missing file before it notices the missing lock. The next node then finds no
             # database.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -22,11 +22,8 @@ from raftstorage.node.engine.blobs import Blobs
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import EPOCHS_FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.types import EngineError
-from ZODB.blob import Blob
-from ZODB.Connection import TransactionMetaData
-from ZODB.tests.StorageTestBase import zodb_pickle
-from ZODB.utils import z64
 
+from tests.support.commits import commit_blob
 from tests.unit.node.embedded.helpers import directory
 
 DATA = os.urandom(1 << 20) + b"and a bit"
@@ -35,20 +32,6 @@ DATA = os.urandom(1 << 20) + b"and a bit"
 @pytest.fixture(autouse=True)
 def _small_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(startup, "SEGMENT_BYTES", 4 << 20)
-
-
-def store(
-    storage: Any, path: Path, data: bytes = DATA, voted: Callable[[], object] = lambda: None
-) -> tuple[bytes, bytes]:
-    """Commit a blob, and return its oid and tid."""
-    path.write_bytes(data)
-    meta = TransactionMetaData()
-    oid = storage.new_oid()
-    storage.tpc_begin(meta)
-    storage.storeBlob(oid, z64, zodb_pickle(Blob()), str(path), "", meta)
-    storage.tpc_vote(meta)
-    voted()
-    return oid, storage.tpc_finish(meta)
 
 
 def files(database: Path) -> list[Path]:
@@ -95,7 +78,7 @@ def test_each_crash_leaves_all_or_nothing(
     monkeypatch.setattr(LinkedBlobFiles, "link_file", link)
     monkeypatch.setattr(LocalNode, "link_blob_file", put)
     storage = ClientStorage(db_address, blob_dir=disk_directory / "blobs")
-    oid, tid = store(storage, disk_directory / "file", voted=lambda: crash("voted"))
+    oid, tid = commit_blob(storage, disk_directory / "file", DATA, before_finish=lambda: crash("voted"))
     crash("committed")
     (own,) = files(database)
     assert own.samefile(storage.loadBlob(oid, tid)), "the blob must be linked, not copied"
@@ -136,7 +119,7 @@ def test_a_blob_file_is_read_directly(
     load_blob = Blobs.load_blob
     monkeypatch.setattr(Blobs, "load_blob", lambda *args: calls.append(args) or load_blob(*args))
     storage = ClientStorage(db_address, blob_dir=disk_directory / "blobs")
-    oid, tid = store(storage, disk_directory / "file")
+    oid, tid = commit_blob(storage, disk_directory / "file", DATA)
     with (disk_directory / "copy").open("x+b") as copy:
         assert download(storage.cluster, oid, tid, tid, copy.fileno()).size == len(DATA)
         assert copy.read() == DATA
@@ -154,15 +137,15 @@ def test_other_blobs_go_through_the_log(
     db_address: str, disk_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = ClientStorage(db_address, blob_dir=disk_directory / "blobs")
-    small = store(storage, disk_directory / "file", b"small")
+    small = commit_blob(storage, disk_directory / "file", b"small")
 
     def refuse(*_: object, **__: object) -> None:
         raise OSError(18, "another file system")
 
     with monkeypatch.context() as patched:
         patched.setattr(os, "link", refuse)
-        copied = store(storage, disk_directory / "file")
-    linked = store(storage, disk_directory / "file", DATA * 2)
+        copied = commit_blob(storage, disk_directory / "file", DATA)
+    linked = commit_blob(storage, disk_directory / "file", DATA * 2)
     (own,) = [path for path in files(directory(db_address)) if path.stat().st_size == len(DATA * 2)]
     storage.close()
     shutil.rmtree(disk_directory / "blobs")  # only a cache

@@ -18,7 +18,8 @@ from raftstorage.node.datadir.disk_space import DiskUsage
 from raftstorage.node.embedded import node as node_module
 from ZODB.Connection import TransactionMetaData
 
-from tests.unit.node.embedded.helpers import commit, directory
+from tests.support.commits import commit_new
+from tests.unit.node.embedded.helpers import directory
 from tests.unit.node.embedded.other_process import sharing
 
 #: The equivalent of `quick` for another process.
@@ -93,7 +94,7 @@ def test_a_disk_that_filled_up_while_idle_rejects_writes(
 
 def test_a_pending_vote_prevents_idle_mode(db_address: str, wait_for: Callable[..., Any]) -> None:
     first, second = ClientStorage(db_address), ClientStorage(db_address)
-    oid = commit(first, b"before")
+    oid = commit_new(first, b"before")
     serial = first.load(oid)[1]
     metas = [TransactionMetaData(), TransactionMetaData()]
     for storage, meta in zip((first, second), metas, strict=True):

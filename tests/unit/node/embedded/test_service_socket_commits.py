@@ -25,7 +25,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 
-from tests.unit.node.embedded.helpers import commit, directory
+from tests.support.commits import commit_new
+from tests.unit.node.embedded.helpers import directory
 
 
 @pytest.fixture
@@ -75,7 +76,7 @@ def voted(storage: ClientStorage, oid: bytes, serial: bytes, data: bytes) -> Tra
 def test_a_single_finish_takes_the_fast_path_and_notifies_all_clients(
     host: ClientStorage, socket_client: ClientStorage, proposed: list[bytes], wait_for: Callable[..., Any]
 ) -> None:
-    oid = commit(socket_client, b"first")
+    oid = commit_new(socket_client, b"first")
     tid = socket_client.lastTransaction()
     for number in range(50):
         tid = socket_client.tpc_finish(voted(socket_client, oid, tid, b"%d" % number))
@@ -119,7 +120,7 @@ def test_on_a_stream_the_commit_response_follows_its_invalidation(
 
 def test_a_resent_commit_is_applied_once(socket_client: ClientStorage) -> None:
     """The transaction writes no object, so a conflict cannot be what stops the duplicate."""
-    commit(socket_client, b"first")
+    commit_new(socket_client, b"first")
     transaction_id = os.urandom(16)
     tid = socket_client.cluster.commit(transaction_id, body())
     assert socket_client.cluster.commit(transaction_id, body()) == tid
@@ -133,7 +134,7 @@ def test_a_resent_commit_is_applied_once(socket_client: ClientStorage) -> None:
 
 def test_the_fast_path_rejects_what_the_regular_path_rejects(connect: Callable[..., ClientStorage]) -> None:
     socket_client, reader = connect(), connect(read_only=True)
-    oid, other = commit(socket_client, b"first"), commit(socket_client, b"other")
+    oid, other = commit_new(socket_client, b"first"), commit_new(socket_client, b"other")
     serial, stale = socket_client.getTid(oid), socket_client.getTid(other)
     blob = pb.NewRecord(oid=oid, base_serial=serial, data=b"x", blob=pb.Blob(upload_id=bytes(16), size=1))
 
@@ -159,7 +160,7 @@ def test_the_fast_path_rejects_what_the_regular_path_rejects(connect: Callable[.
 def test_a_fast_path_vote_is_released(
     host: ClientStorage, socket_client: ClientStorage, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    oid = commit(socket_client, b"first")
+    oid = commit_new(socket_client, b"first")
     serial = socket_client.lastTransaction()
     meta = voted(socket_client, oid, serial, b"guest's")
     if how == "aborts":
@@ -181,7 +182,7 @@ def test_an_idle_client_gets_batched_invalidations_and_all_of_them_before_a_read
             Replicas, "hello", lambda self: (message := hello(self)).ClearField("catches_up") or message
         )
         old = connect()
-    oid = commit(socket_client, b"first")
+    oid = commit_new(socket_client, b"first")
     for _ in range(2):  # again, after the client's request
         for _ in range(2 * IDLE_AFTER_MESSAGES):
             tid = socket_client.tpc_finish(voted(socket_client, oid, socket_client.lastTransaction(), b"later"))
@@ -205,7 +206,7 @@ def test_an_idle_client_gets_the_last_invalidations_without_a_request(
 def test_a_transaction_waiting_for_a_lock_resumes(
     db_address: str, host: ClientStorage, socket_client: ClientStorage, wait_for: Callable[..., Any]
 ) -> None:
-    oid = commit(socket_client, b"first")
+    oid = commit_new(socket_client, b"first")
     serial = socket_client.lastTransaction()
     meta = voted(socket_client, oid, serial, b"guest's")
     node = node_module._directories[directory(db_address).resolve()].node
@@ -224,7 +225,7 @@ def test_a_commit_with_a_failed_sync_is_not_acknowledged(
     def fail(self: SystemFiles, descriptor: int) -> None:
         raise OSError(errno.EIO, "the sync failed")
 
-    oid = commit(socket_client, b"first")
+    oid = commit_new(socket_client, b"first")
     meta = voted(socket_client, oid, socket_client.lastTransaction(), b"unsure")
     monkeypatch.setattr(SystemFiles, "sync", fail)
     with pytest.raises(CommitOutcomeUnknown):

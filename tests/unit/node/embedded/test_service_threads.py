@@ -19,7 +19,8 @@ from raftstorage.node.transactions.locks import LockTable
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError, ReadConflictError
 
-from tests.unit.node.embedded.helpers import commit, locked
+from tests.support.commits import commit, commit_new
+from tests.unit.node.embedded.helpers import locked
 
 ACCOUNTS = 12
 
@@ -86,7 +87,7 @@ def test_an_interrupted_vote_does_not_block_other_threads(
     db_address: str, open_storage: Callable[..., ClientStorage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage, other = open_storage(db_address), open_storage(db_address, wait_timeout=10.0)
-    oid = commit(storage, b"before")
+    oid = commit_new(storage, b"before")
     reserve = LockTable.acquire
 
     def hit(self: LockTable, work: Any) -> None:
@@ -102,11 +103,7 @@ def test_an_interrupted_vote_does_not_block_other_threads(
             storage.tpc_vote(meta)
     storage.tpc_abort(meta)
 
-    meta = TransactionMetaData()
-    other.tpc_begin(meta)
-    other.store(oid, other.load(oid)[1], b"after", "", meta)
-    other.tpc_vote(meta)
-    other.tpc_finish(meta)
+    commit(other, {oid: (other.load(oid)[1], b"after")})
     assert other.load(oid)[0] == b"after"
 
 
@@ -114,7 +111,7 @@ def test_a_vote_waits_for_another_transaction_to_finish(
     db_address: str, open_storage: Callable[..., ClientStorage]
 ) -> None:
     first, second = open_storage(db_address), open_storage(db_address)
-    oid = commit(first, b"0")
+    oid = commit_new(first, b"0")
     serial = first.load(oid)[1]
     metas = [TransactionMetaData(), TransactionMetaData()]
     for storage, meta in zip((first, second), metas, strict=True):
@@ -148,7 +145,7 @@ def test_a_commit_response_may_precede_its_invalidation() -> None:
 def test_close_waits_for_active_readers(db_address: str) -> None:
     for _ in range(5):
         storage = ClientStorage(db_address, cache_size=0)
-        oids = [commit(storage, b"here") for _ in range(3)]
+        oids = [commit_new(storage, b"here") for _ in range(3)]
 
         def read(storage: Any, oids: list[bytes]) -> None:
             while True:

@@ -15,13 +15,9 @@ from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPositi
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, entry, everything, feed
+from tests.unit.node.engine.commands import allocate, entry, everything, feed, p64
 
 ROOT = Path(__file__).parents[4]
-
-
-def p64(number: int) -> bytes:
-    return number.to_bytes(8, "big")
 
 
 def commit(

@@ -18,13 +18,9 @@ from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPositi
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, feed
+from tests.unit.node.engine.commands import allocate, feed, p64
 
 LAST = b"\xff" * 8
-
-
-def p64(number: int) -> bytes:
-    return number.to_bytes(8, "big")
 
 
 def commit(tid: bytes, fill: Callable[[pb.Transaction], object], transaction_id: bytes = b"") -> bytes:

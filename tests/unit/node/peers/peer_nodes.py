@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -19,6 +19,8 @@ from raftstorage.node.raft.types import Entry, EntryKind, Message, MessageType
 from raftstorage.node.rpc.server import Server
 from raftstorage.proto import PROTOCOL_VERSION, raft_pb2_grpc
 from raftstorage.proto import raft_pb2 as pb
+
+from tests.support.polling import until
 
 CLUSTER = "0123456789abcdef" * 2
 
@@ -42,12 +44,6 @@ def message(from_node: int, to_node: int, context: int, data: bytes = b"") -> Me
             context=context,
         )
     return Message(MessageType.HEARTBEAT, from_node, to_node, 1, context=context)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    # the condition has no event
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.005)
 
 
 class PeerNode:

@@ -21,7 +21,8 @@ from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto import raft_pb2_grpc
 
-from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, end_of, exchange, hello, run, until
+from tests.support.polling import until
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, end_of, exchange, hello, run
 
 OLD, NEW = "0" * 32, "a" * 32
 

@@ -17,8 +17,9 @@ from raftstorage.node.peers.snapshots import GrpcSnapshotSource
 from raftstorage.node.snapshots import FetchOptions, ServeOptions
 
 from tests.simulation.world import World
+from tests.support.polling import until
 from tests.unit.node.peers.faulty_path import FaultyPath, faulty_path, shorten_deadlines
-from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, message, run, until
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, message, run
 from tests.unit.node.snapshots import rpc
 
 MIB = 1 << 20

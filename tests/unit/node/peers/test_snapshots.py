@@ -29,6 +29,7 @@ from raftstorage.node.snapshots import (
 )
 from raftstorage.proto import raft_pb2 as pb
 
+from tests.support.polling import until
 from tests.unit.node.snapshots.rpc import (
     MIB,
     UNLIMITED,
@@ -41,7 +42,7 @@ from tests.unit.node.snapshots.rpc import (
     serving,
     write_files,
 )
-from tests.unit.node.snapshots.sources import run, until
+from tests.unit.node.snapshots.sources import run
 
 
 def test_a_database_is_fetched_and_installed(tmp_path: Path) -> None:

@@ -16,7 +16,8 @@ from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto import raft_pb2_grpc
 from raftstorage.proto.transport.calls import Call
 
-from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, exchange, hello, message, run, until
+from tests.support.polling import until
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, exchange, hello, message, run
 
 
 def test_all_pairs_connect_and_keep_order() -> None:

@@ -19,7 +19,8 @@ from raftstorage.proto import raft_pb2_grpc
 from raftstorage.proto.transport.channels import open_stream
 
 from tests.support.dns import V4, V6, FakeResolver
-from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, hello, run, until
+from tests.support.polling import until
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, hello, run
 
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
 

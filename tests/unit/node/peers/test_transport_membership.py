@@ -13,7 +13,8 @@ import pytest
 from raftstorage.node.peers import transport
 from raftstorage.proto import raft_pb2_grpc
 
-from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, exchange, hello, run, until
+from tests.support.polling import until
+from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, exchange, hello, run
 
 
 def test_a_node_that_joins_is_dialled_and_answers() -> None:

@@ -19,8 +19,8 @@ from raftstorage.node.replica.retention import (
     retention_seconds,
 )
 
+from tests.support.polling import until
 from tests.unit.node.replica.driver_cluster import COMMAND, Cluster, run
-from tests.unit.node.snapshots.sources import until
 
 GIB = 1 << 30
 

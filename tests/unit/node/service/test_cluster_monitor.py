@@ -17,6 +17,8 @@ from raftstorage.node.service.admin import cluster_monitor
 from raftstorage.node.service.admin.cluster_monitor import ClusterMonitor
 from raftstorage.proto import admin_pb2 as pb
 
+from tests.support.polling import until
+
 MEMBERS = {1: "n1:7441", 2: "n2:7441", 3: "n3:7441"}
 
 
@@ -60,13 +62,6 @@ class FakePeers:
                 return status(next(node for node, at in MEMBERS.items() if at == address))
 
         yield Stub()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        # the code under test has no event to wait for
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
 
 
 def run_with_monitor(

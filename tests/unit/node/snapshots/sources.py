@@ -42,12 +42,6 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     return asyncio.run(limited())
 
 
-async def until(condition: Callable[[], object]) -> None:
-    # There is no event for the awaited condition.
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.005)
-
-
 def honest(number: int, chunk: pb.SnapshotChunk) -> Iterable[pb.SnapshotChunk]:
     return [chunk]
 

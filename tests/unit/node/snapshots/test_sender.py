@@ -14,8 +14,8 @@ from raftstorage.node.snapshots import ServeOptions, SnapshotError, stream_snaps
 from raftstorage.node.snapshots.sender import BadRequest, TooManyReceivers
 from raftstorage.proto import raft_pb2 as pb
 
+from tests.support.polling import until
 from tests.unit.node.snapshots.serving_node import MIB, ServingNode, served
-from tests.unit.node.snapshots.sources import until
 
 
 async def settle(node: ServingNode) -> None:

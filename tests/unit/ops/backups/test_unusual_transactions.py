@@ -13,8 +13,8 @@ from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore_targets import _TemporaryNode, restore_to_cluster
 from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto.tids import MAX_CLIENT_TID, Z64
-from ZODB.Connection import TransactionMetaData
 
+from tests.support.commits import commit
 from tests.support.in_process import SECONDS
 from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, start_nodes
@@ -37,10 +37,7 @@ def back_up(hosting, directory, headers, name="a"):
     """Commit a transaction to one database for each (tid, status), and return the restore points of a backup."""
     with closing(ClientStorage(f"{hosting.addresses}/{name}")) as storage:
         for tid, status in headers:
-            storage.tpc_begin(transaction := TransactionMetaData(), tid, status)
-            storage.store(storage.new_oid(), Z64, b"data", "", transaction)
-            storage.tpc_vote(transaction)
-            storage.tpc_finish(transaction)
+            commit(storage, {storage.new_oid(): (Z64, b"data")}, tid=tid, status=status)
     backups = BackupSet(open_store(str(directory / "backup")))
     with BackupSetJob(backups, hosting.addresses, SECONDS) as job:
         assert not job.run().errors

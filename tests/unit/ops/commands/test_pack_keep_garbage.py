@@ -14,9 +14,10 @@ from raftstorage.client import open as open_database
 from raftstorage.ops.cli import app
 from raftstorage.proto.tids import Z64
 from typer.testing import CliRunner
-from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.tests.hexstorage import HexStorage
+
+from tests.support.commits import commit
 
 
 def run(*arguments, status=0):
@@ -132,11 +133,7 @@ def test_a_dry_run_lists_classes_and_reports_unreadable_records(db_address):
     add_garbage(db_address)
     assert "  1 persistent.mapping.PersistentMapping" in run("pack", db_address, "--dry-run").stdout
     with closing(ClientStorage(db_address)) as storage:
-        metadata = TransactionMetaData()
-        storage.tpc_begin(metadata)
-        storage.store(Z64, storage.load(Z64)[1], b".e encrypted", "", metadata)
-        storage.tpc_vote(metadata)
-        storage.tpc_finish(metadata)
+        commit(storage, {Z64: (storage.load(Z64)[1], b".e encrypted")})
     assert "garbage would not be collected" in run("pack", db_address, "--dry-run", status=3).stdout
     assert "--no-collect" in run("keep-garbage", db_address).stderr
     assert "unreferenced objects would be kept" in run("pack", db_address, "--dry-run").stdout

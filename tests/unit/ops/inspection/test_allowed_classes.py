@@ -16,8 +16,9 @@ from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.ops.inspection.undo import undo
 from raftstorage.ops.output.errors import CommandError
 from ZODB.broken import Broken
-from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64, z64
+
+from tests.support.commits import commit
 
 
 class Call:
@@ -36,16 +37,8 @@ def storage(tmp_path):
 
 def store(storage, serial, state, extension=None):
     """Commit a new state of object 1, or delete the object if `state` is None."""
-    transaction = TransactionMetaData(extension=extension)
-    storage.tpc_begin(transaction)
-    if state is None:
-        storage.deleteObject(p64(1), serial, transaction)
-    else:
-        storage.store(
-            p64(1), serial, b"\x80\x03cpersistent\nPersistent\n." + pickle.dumps(state, 3), "", transaction
-        )
-    storage.tpc_vote(transaction)
-    return storage.tpc_finish(transaction)
+    data = None if state is None else b"\x80\x03cpersistent\nPersistent\n." + pickle.dumps(state, 3)
+    return commit(storage, {p64(1): (serial, data)}, extension=extension)
 
 
 def test_undo_calls_no_function_of_a_record(storage, tmp_path):

@@ -13,9 +13,9 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from raftstorage.ops.inspection.memory_limit import limit_memory, measure_container_room
-from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64, z64
 
+from tests.support.commits import commit
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes
 
@@ -43,10 +43,7 @@ def hosting(tmp_path):
 
 
 def store(storage, number, record, serial=z64):
-    storage.tpc_begin(transaction := TransactionMetaData())
-    storage.store(p64(number), serial, record, "", transaction)
-    storage.tpc_vote(transaction)
-    return storage.tpc_finish(transaction)
+    return commit(storage, {p64(number): (serial, record)})
 
 
 @contextmanager

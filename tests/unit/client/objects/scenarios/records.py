@@ -21,6 +21,7 @@ from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 from persistent.wref import PersistentWeakKeyDictionary, WeakRef
 
+from tests.support.commits import commit
 from tests.unit.client.objects.comparison_side import Side
 from tests.unit.client.objects.sample_classes import Car, OwnState, Plain, Slotted, WithArguments
 
@@ -231,14 +232,7 @@ def records_of_python_2(s: Side) -> None:
 
 
 def _put(s: Side, record: bytes, oid: bytes = b"\0" * 7 + b"\x50") -> None:
-    from ZODB.Connection import TransactionMetaData
-
-    data = TransactionMetaData()
-    storage = s.db.storage
-    storage.tpc_begin(data)
-    storage.store(oid, bytes(8), record, "", data)
-    storage.tpc_vote(data)
-    storage.tpc_finish(data)
+    commit(s.db.storage, {oid: (bytes(8), record)})
 
 
 CAR_MODULE = Car.__module__.encode()
