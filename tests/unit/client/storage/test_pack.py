@@ -146,7 +146,10 @@ def test_pack_follows_the_gc_options(
     assert requests[0][1].collect is collects
 
 
-def test_pack_waits_for_the_feature_level_of_a_new_cluster(cluster: FakeCluster) -> None:
+def test_pack_waits_for_the_feature_level_of_a_new_cluster(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 60)
     cluster.level = 0
     storage = ClientStorage(cluster.addresses)
     packs(cluster, "done")
@@ -160,10 +163,7 @@ def test_pack_waits_for_the_feature_level_of_a_new_cluster(cluster: FakeCluster)
     storage.close()
 
 
-def test_an_old_cluster_has_no_undo_pack_or_deletion(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.01)
+def test_an_old_cluster_has_no_undo_pack_or_deletion(cluster: FakeCluster) -> None:
     cluster.level = HISTORY_LEVEL - 1
     storage = ClientStorage(cluster.addresses)
     with pytest.raises(POSException.Unsupported, match="too old"):
@@ -178,11 +178,8 @@ def test_an_old_cluster_has_no_undo_pack_or_deletion(
     storage.close()
 
 
-def test_disconnected_client_does_not_report_the_cluster_as_too_old(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disconnected_client_does_not_report_the_cluster_as_too_old(cluster: FakeCluster) -> None:
     """A new cluster's feature level rises shortly after it starts."""
-    monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.01)
     cluster.level = 0
     with closing(ClientStorage(cluster.addresses)) as storage:
         storage.cluster.wait_timeout = 0.2
