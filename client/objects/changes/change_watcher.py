@@ -111,10 +111,11 @@ def _copy(value: Any, depth: int = MAX_COPY_DEPTH) -> Any:
     cls: Any = type(value)
     if cls in _VALUE_TYPES or cls.__eq__ is object.__eq__:
         return value
-    if issubclass(cls, (PersistentList, PersistentMapping)) and value._p_oid is None:
+    is_plain = cls is dict or cls is list  # the next test is slow, because its classes have an abstract base
+    if not is_plain and issubclass(cls, (PersistentList, PersistentMapping)) and value._p_oid is None:
         return _copy(value.data, depth)
     if depth and issubclass(cls, dict):
-        return {key: _copy(each, depth - 1) for key, each in value.items()}
+        return {key: each if type(each) in _VALUE_TYPES else _copy(each, depth - 1) for key, each in value.items()}
     if depth and issubclass(cls, list):
         return [_copy(each, depth - 1) for each in value]
     return set(value) if issubclass(cls, set) else _Identity(value)

@@ -128,10 +128,10 @@ def _list_plain(parts: tuple[Any, ...], jar: object = None) -> list[Any]:
     """Return the plain values that `parts` refer to directly, counting tuples only if they contain any."""
     found, ignored = {}, {*map(id, parts), id(jar)}
     for value in gc.get_referents(*parts):
-        if (cls := type(value)) in _SCALAR_TYPES or id(value) in ignored:
+        if (cls := type(value)) in _SCALAR_TYPES or (key := id(value)) in ignored:
             continue
         if _list_plain((value,)) if issubclass(cls, (tuple, frozenset)) else not issubclass(cls, _TRACKED_TYPES):
-            found[id(value)] = value
+            found[key] = value
     return [*found.values()]
 
 
