@@ -138,6 +138,7 @@ class RecordCache:
         self.max_bytes = max_bytes
         self._max_tracked_changes = max_tracked_changes
         self._lock = shared_lock()
+        self.is_locked = self._lock.locked
         self._entries: dict[bytes, _Entry] = {}  # oid -> latest cached revision
         self._small: deque[_Entry] = deque()
         self._main: deque[_Entry] = deque()
@@ -231,10 +232,10 @@ class RecordCache:
 
     def _is_valid(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
         after, until = self._rolled_back
-        if as_of < self._resumed_at or after < serial <= until or after < (next_serial or Z64) <= until:
+        if as_of < self._resumed_at or after < serial <= until:
             return False
         if next_serial is not None:
-            return True
+            return not after < next_serial <= until
         newest = self._recent_changes.get(oid, Z64)
         return as_of >= self._tracked_after and (newest <= as_of or newest <= serial)
 
@@ -402,9 +403,6 @@ class RecordCache:
     def statistics(self) -> CacheStatistics:
         """Return the cache statistics. Hits and misses are counted without a lock, so they may be slightly low."""
         return CacheStatistics(self._count, self._bytes, self._hits, self.misses, self._evictions)
-
-    def is_locked(self) -> bool:
-        return self._lock.locked()
 
     def wait_until_unlocked(self, timeout: float) -> bool:
         """Wait until no update is in progress. Returns False after `timeout` seconds."""

@@ -45,18 +45,12 @@ class Record(NamedTuple):
         return RECORD_OVERHEAD_BYTES if self.blob is None else RECORD_OVERHEAD_BYTES + BLOB_OVERHEAD_BYTES
 
     def add_to(self, transaction: pb.Transaction) -> None:
-        if not (self.no_data or self.data_tid) and self.blob is None:  # the common case
-            added = transaction.records.add()  # setting fields is twice as fast as keyword arguments
-            added.oid, added.base_serial, added.data = self[:3]
-            return
-        transaction.records.add(
-            oid=self.oid,
-            base_serial=self.base_serial,
-            data=self.data,
-            no_data=self.no_data,
-            data_tid=self.data_tid,
-            blob=self.blob,
-        )
+        added = transaction.records.add()  # setting fields is twice as fast as keyword arguments
+        added.oid, added.base_serial, added.data, no_data, data_tid, blob = self
+        if no_data or data_tid:
+            added.no_data, added.data_tid = no_data, data_tid
+        if blob is not None:
+            added.blob.CopyFrom(blob)
 
 
 class SpooledRecords(MutableMapping[bytes, Record]):

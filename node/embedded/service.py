@@ -317,8 +317,8 @@ class LocalService(StorageService):
         """Respond to a fast-path commit and send its invalidations, as `_on_applied` does for other commits."""
         if self._rollback_detector.unverified:
             self._rollback_detector.on_applied()
-        if outcome.tid is not None:
-            self._invalidations.append(((outcome.tid, outcome.oids),), find_epoch(self._engine, outcome.tid).id)
+        if (tid := outcome.tid) is not None:
+            self._invalidations.append(((tid, outcome.oids),), find_epoch(self._engine, tid).id)
         if self._reads.waiting:
             self._reads.on_applied()
         event = self._coordinator.complete_inline_commit(claim, outcome, self._loop.time())

@@ -273,7 +273,8 @@ class Link:
         self._local_status = local_status
         self._status_due = 0.0  # event loop time
         self._clock = clock
-        self._opened_at = asyncio.get_running_loop().time()
+        self._loop_time = asyncio.get_running_loop().time
+        self._opened_at = self._loop_time()
         self._time_due = 0.0  # event loop time
         self._peer_age = 0.0  # the latest `PeerTime.age` received
         self._batches_received = 0
@@ -354,7 +355,7 @@ class Link:
         self._peer_age = reading.age
         # The peer read its clock after it had received `echo`. A reading that waited in a proxy, or in the socket
         # while this process was stopped, would make the peer's clock look slow.
-        delay = asyncio.get_running_loop().time() - self._opened_at - reading.echo
+        delay = self._loop_time() - self._opened_at - reading.echo
         if self._clock is not None and delay <= MAX_TIME_DELAY_SECONDS and math.isfinite(reading.clock):
             self._clock.record(self.peer.node_id, reading.clock)
 
@@ -376,7 +377,7 @@ class Link:
     def _send_batch(self, stream: Call, messages: Sequence[Message]) -> Awaitable[None]:
         """Send `messages` in one batch. See `Call.send` for the result."""
         batch = pb.PeerBatch()
-        now = asyncio.get_running_loop().time()
+        now = self._loop_time()
         if now >= self._status_due:
             self._attach_notes(batch, stream, now)
         pieces: list[bytes] = []  # serialized batches that follow each other are parsed as one batch

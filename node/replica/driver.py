@@ -266,9 +266,10 @@ class Driver(DriverView):
             self._fatal(error)
         finally:
             self._pumping = False
-        self.transactions += outcome.tid is not None
-        if view is not None:
-            view.transactions += outcome.tid is not None
+        if outcome.tid is not None:
+            self.transactions += 1
+            if view is not None:
+                view.transactions += 1
         return outcome
 
     def propose_membership(self, change: Change) -> int:
@@ -495,27 +496,28 @@ class Driver(DriverView):
             self._pump()
 
     def _process_output(self, output: Output) -> None:
-        for message in output.send:
+        messages, writes, entries, reads, reads_lost, role, membership, fetch, has_more = output
+        for message in messages:
             self._transport.send(message)
-        for persist in output.persist:
+        for persist in writes:
             self.pending_io.record_queued(persist)
             self._writer.put(persist)
         # Apply before notifying listeners that leadership is lost, so that clients receive the real outcome of
         # committed entries.
-        applied = self._apply(output.apply) if output.apply or not self._applier.ready else False
-        if output.role is not None:
-            self._on_role_change(output.role)
-        if output.membership is not None:
+        applied = self._apply(entries) if entries or not self._applier.ready else False
+        if role is not None:
+            self._on_role_change(role)
+        if membership is not None:
             for listener in self.on_membership:
-                listener(output.membership)
-        if output.fetch is not None:
+                listener(membership)
+        if fetch is not None:
             for fetch_listener in self.on_fetch:
-                fetch_listener(output.fetch)
-        if output.reads:
-            self._reads.on_confirmed(output.reads, self.applied_index)
-        if output.reads_lost:
-            self._reads.on_lost(output.reads_lost)
-        if output.more or (applied and self.databases.shared.applied_index < self._core.commit_index):
+                fetch_listener(fetch)
+        if reads:
+            self._reads.on_confirmed(reads, self.applied_index)
+        if reads_lost:
+            self._reads.on_lost(reads_lost)
+        if has_more or (applied and self.databases.shared.applied_index < self._core.commit_index):
             self._schedule_pump()  # continue later, so that other callbacks can run in between
 
     def _on_durable(self, batch: list[Persist]) -> None:

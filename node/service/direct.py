@@ -99,8 +99,11 @@ class _DirectStream:
                 found = server.engine.reader.try_load(load.oid, load.before)
                 if found is not None:
                     session.idle_messages = 0
-                    record = pb.Record(data=found.data, serial=found.serial, next_serial=found.next_serial or b"")
-                    self._reply(pb.Event(record=record))
+                    event = pb.Event()
+                    record = event.record  # filling the message in place saves a copy of the data
+                    record.data, record.serial = found.data or b"", found.serial
+                    record.next_serial = found.next_serial or b""
+                    self._busy = not self._stream.try_write(event)
                     server.metrics.loads["ok"] += 1
                     server.metrics.call_seconds.observe(perf_counter() - begun, call)
                     return

@@ -25,16 +25,17 @@ _sync_file_range = None
 if sys.platform == "linux":
     with suppress(AttributeError, OSError):  # the C library may not have this function
         _sync_file_range = ctypes.CDLL(None).sync_file_range
-        _sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
 
 
 _SYNC_FILE_RANGE_WRITE = 2
+#: An offset and a length of 0 select the whole file. Converting them with `argtypes` would double a call's cost.
+_OFF64_ZERO = ctypes.c_int64(0)
 
 
 def start_writeback(descriptor: int) -> None:
     """Start writing a file's dirty pages, so that a later `sync` is faster. Guarantees no durability."""
     if _sync_file_range is not None:
-        _sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WRITE)
+        _sync_file_range(descriptor, _OFF64_ZERO, _OFF64_ZERO, _SYNC_FILE_RANGE_WRITE)
 
 
 def sync(descriptor: int) -> None:

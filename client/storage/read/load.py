@@ -52,14 +52,11 @@ class Loader:
 
     def load_before(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:
         """Load an object's latest revision before `tid`."""
-        cluster = self.cluster
-        before, clamped = tid, False
-        if _preceding(tid) > cluster.invalidations.last:
-            before, clamped = self._clamp_tid(tid)
-        if cluster.invalidations.accepted_epoch:
-            check_load_snapshot(cluster.invalidations, oid, tid)
-        node = cluster.local_node
-        if node is not None and (found := node.load(oid, before)) is not None:
+        invalidations = self.cluster.invalidations
+        before, clamped = self._clamp_tid(tid) if _preceding(tid) > invalidations.last else (tid, False)
+        if invalidations.accepted_epoch:
+            check_load_snapshot(invalidations, oid, tid)
+        if (node := self.cluster.local_node) is not None and (found := node.load(oid, before)) is not None:
             self.cache.misses += 1
             data, serial, next_serial = found
             return data, serial, None if clamped else next_serial
@@ -93,23 +90,20 @@ class Loader:
         except BaseException as error:
             veto_zodb_commit(error)
             raise
-        if cluster.invalidations.accepted_epoch:
-            check_load_snapshot(cluster.invalidations, oid, tid)
-        if not record.serial:
+        if invalidations.accepted_epoch:
+            check_load_snapshot(invalidations, oid, tid)
+        if not (serial := record.serial):
             # Another process created the root after this snapshot. POSKeyError makes `ZODB.DB` create a root, and
             # the commit of that root then finds the existing root.
             if oid == Z64:
                 raise POSException.POSKeyError(oid)
             veto_zodb_commit(None)
             return None
-        next_serial = record.next_serial or None
-        data = record.data
-        self.cache.store(oid, data, record.serial, next_serial, as_of)
+        data, next_serial = record.data, record.next_serial or None
+        self.cache.store(oid, data, serial, next_serial, as_of)
         if ahead is not None and ahead.max_objects:
             ahead.on_fetched(oid, record, as_of, siblings)
-        if clamped:
-            next_serial = None  # the next revision is after lastTransaction()
-        return data, record.serial, next_serial
+        return data, serial, None if clamped else next_serial  # if clamped, it is after lastTransaction()
 
     def _load_from_cluster(self, oid: bytes, before: bytes, siblings: Sequence[bytes]) -> tuple[pb.Record, bytes]:
         """Fetch the latest revision before `before`, and if possible those of `siblings`.
