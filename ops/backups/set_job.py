@@ -27,7 +27,7 @@ from raftstorage.ops.backups.job import (
     BackupJob,
     FilesLost,
     check_location,
-    increase_backoff,
+    choose_backoff,
     is_due,
     start_backup_job,
 )
@@ -37,6 +37,7 @@ from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.backups.writer import Progress, claim_location
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.retries import Failure, run_rounds
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.admin_pb2 import DatabaseStatus
@@ -362,15 +363,13 @@ class BackupSetJob(ExitStack):
 
         Raises BackupError if an operator has to act before anything more can be saved.
         """
-        pause = every
-        while True:
-            time.sleep(pause)
-            try:
-                result, pause = self.run(), every
-            except RETRYABLE_ERRORS as error:
-                result = PassResult({}, {}, None, [f"backup failed, will retry: {error}"])
-                pause = increase_backoff(pause, every)
-            yield result
+        time.sleep(every)
+        for outcome in run_rounds(self.run, RETRYABLE_ERRORS, choose_backoff(every)):
+            if isinstance(outcome, Failure):
+                yield PassResult({}, {}, None, [f"backup failed, will retry: {outcome.error}"])
+            else:
+                yield outcome
+                time.sleep(every)
 
 
 def _may_be_partial(status: DatabaseStatus, default: DatabaseStatus, error: Exception | None) -> bool:

@@ -20,6 +20,7 @@ from raftstorage.client.storage.history.transaction_reader import CommittedTrans
 from raftstorage.client.zodb import POSException, TransactionRecord
 from raftstorage.ops import supervision
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
+from raftstorage.ops.retries import Failure, run_rounds
 from raftstorage.ops.sites.fencing import (
     NotPrimary,
     fence_after_failover,
@@ -316,40 +317,46 @@ class Replicator:
 
     def run(self, should_continue: Callable[[], bool] = lambda: True) -> None:
         """Replicate while `should_continue` returns True. Failures are logged and retried with backoff."""
-        last_error, pause, needs_begin = "", MIN_BACKOFF_SECONDS, not self._role.following
-        while should_continue():
-            try:
-                if not self._should_replicate():
-                    needs_begin = True
-                    time.sleep(STANDBY_POLL_SECONDS)
-                    continue
-                if needs_begin or self._is_outdated():
-                    self.begin()
-                    needs_begin = False
-                self._wakeup.clear()
-                self.catch_up()
-            except Exception as error:
-                if str(error) != last_error:
-                    log.warning(
-                        "replication failed, will retry: %s",
-                        error,
-                        exc_info=not isinstance(error, EXPECTED_ERRORS),
-                    )
-                    # Report the error for `status`. This can fail too, if the target is the unreachable site.
-                    with suppress(*EXPECTED_ERRORS):
-                        self._record_progress(
-                            behind=self._source.count_lag(self._last),
-                            trouble=sanitize_text(str(error), MAX_SITE_ERROR_CHARS),
-                        )
-                last_error, needs_begin = str(error), True
-                time.sleep(pause)
-                pause = min(2 * pause, MAX_BACKOFF_SECONDS)
-                continue
-            if last_error:
+        needs_begin = not self._role.following
+
+        def replicate() -> bool:
+            """Copy the new transactions. Returns False if the replicator was stopped while on standby."""
+            nonlocal needs_begin
+            while not self._should_replicate():
+                needs_begin = True
+                time.sleep(STANDBY_POLL_SECONDS)
+                if not should_continue():
+                    return False
+            if needs_begin or self._is_outdated():
+                self.begin()
+                needs_begin = False
+            self._wakeup.clear()
+            self.catch_up()
+            return True
+
+        def log_resume(has_copied: bool) -> None:
+            if has_copied:
                 log.warning("replication resumed, and has caught up to %s", format_tid_time(self._last))
-            last_error, pause = "", MIN_BACKOFF_SECONDS
-            self._wakeup.wait(self._source.poll_seconds or REPORT_INTERVAL_SECONDS)
-            time.sleep(BATCH_DELAY_SECONDS)
+
+        backoff = MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS
+        for outcome in run_rounds(
+            replicate, (Exception,), backoff, should_continue=should_continue, on_resume=log_resume
+        ):
+            if isinstance(outcome, Failure):
+                needs_begin = True
+                if outcome.is_new:
+                    self._report_failure(outcome.error)
+            elif outcome:
+                self._wakeup.wait(self._source.poll_seconds or REPORT_INTERVAL_SECONDS)
+                time.sleep(BATCH_DELAY_SECONDS)
+
+    def _report_failure(self, error: Exception) -> None:
+        """Log an error, and report it for `status`. The report fails too if the target is the unreachable site."""
+        bug = None if isinstance(error, EXPECTED_ERRORS) else error
+        log.warning("replication failed, will retry: %s", error, exc_info=bug)
+        with suppress(*EXPECTED_ERRORS):
+            trouble = sanitize_text(str(error), MAX_SITE_ERROR_CHARS)
+            self._record_progress(behind=self._source.count_lag(self._last), trouble=trouble)
 
     def _is_outdated(self) -> bool:
         """Return whether `begin` must run again.

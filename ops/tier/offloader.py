@@ -20,6 +20,7 @@ from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
+from raftstorage.ops.retries import Failure, run_rounds
 from raftstorage.ops.supervision import report_error
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
@@ -165,22 +166,18 @@ class Offloader:
 
     def follow(self) -> Iterator[PassResult]:
         """Keep offloading and sweeping, and yield the result of each pass. Outages are retried without limit."""
-        backoff = POLL_SECONDS
-        while True:
-            try:
-                result = self._run_due_work()
-            except (StoreError, ClusterError, OSError) as error:
+        errors = StoreError, ClusterError, OSError
+        for outcome in run_rounds(self._run_due_work, errors, (POLL_SECONDS, MAX_BACKOFF_SECONDS)):
+            if isinstance(outcome, Failure):
+                error = outcome.error
                 self._report_error(error)
                 if not self._is_transient(error):
-                    raise
-                log.warning("offloading failed, and will be retried in %.0f s: %s", backoff, error)
+                    raise error
+                log.warning("offloading failed, and will be retried in %.0f s: %s", outcome.pause_seconds, error)
                 report_error(str(error))
-                time.sleep(backoff)
-                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
                 continue
-            backoff = POLL_SECONDS
-            if result is not None:
-                yield result
+            if outcome is not None:
+                yield outcome
             time.sleep(POLL_SECONDS)
 
     def _is_transient(self, error: Exception) -> bool:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from raftstorage.client import Blob
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Archive
+from raftstorage.ops import retries
 from raftstorage.ops.backups import job
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
@@ -41,3 +42,4 @@ def script_follow(monkeypatch, *steps):
         remaining.pop(0)()
 
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=pause, time=job.time.time))
+    monkeypatch.setattr(retries, "time", job.time)
