@@ -60,7 +60,8 @@ from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.server import GrpcServer
 from raftstorage.node.service.storage import SessionLimits, StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
-from raftstorage.node.snapshots import ServeOptions, SnapshotFetcher, SnapshotStore
+from raftstorage.node.snapshots.receiver import SnapshotFetcher
+from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner

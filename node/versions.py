@@ -17,17 +17,6 @@ from typing import NamedTuple
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SOFTWARE_VERSION
 from raftstorage.proto.versions import Range, format_range, negotiate_version
 
-__all__ = [
-    "DISK",
-    "FEATURE_LEVEL",
-    "PROTOCOL",
-    "VERSIONS",
-    "Versions",
-    "check_join_compatibility",
-    "cluster_level",
-    "negotiate_version",
-]
-
 PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #: Highest feature level that this release supports. Each feature level adds:
 #:   1: fragmented large commits, membership entries in the log, snapshots
@@ -118,8 +107,3 @@ def check_join_compatibility(level: int, theirs: Versions, mine: Versions = VERS
             "first"
         )
     return ""
-
-
-# Former names, kept for compatibility.
-agreed = negotiate_version
-may_join = check_join_compatibility

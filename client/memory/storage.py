@@ -269,7 +269,7 @@ class MemoryStorage(BaseStorage):
         register_detach_after_fork(self)
 
     def detach_after_fork(self) -> None:
-        """Stop using the parent process's data after `os.fork()`. `strand` is an alias."""
+        """Stop using the parent process's data after `os.fork()`."""
         self._parent_revisions, self.revisions = self.revisions, _OpenedInParent()  # type: ignore[assignment]
         self._lock, self._commit_lock = threading.RLock(), threading.Lock()
 
@@ -508,7 +508,7 @@ class MemoryStorage(BaseStorage):
         active.put(self._check_conflict(Record(oid, serial, no_data=True)))
 
     def discard_pending(self, oids: Iterable[bytes], transaction: Any) -> None:
-        """Remove objects that were already stored from the transaction. `take_back` is an alias.
+        """Remove objects that were already stored from the transaction.
 
         Args:
             oids: The objects whose pending records are discarded.

@@ -73,7 +73,7 @@ class BaseStorage(ConflictResolvingStorage):
         return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
 
     def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
-        """Return the record that the active transaction has stored for an object. `to_store` is an alias.
+        """Return the record that the active transaction has stored for an object.
 
         Args:
             oid: The object id.

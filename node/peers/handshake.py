@@ -15,11 +15,11 @@ from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS
 from raftstorage.node.raft.membership import Membership
-from raftstorage.node.versions import Versions, negotiate_version
+from raftstorage.node.versions import Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport.dialing import MAX_IP_HINTS, ip_hint
-from raftstorage.proto.versions import format_range, supported_range
+from raftstorage.proto.versions import format_range, negotiate_version, supported_range
 
 #: The trailing metadata key that carries the `RefusalKind` of a refused stream.
 REFUSAL_KEY = "raftstorage-refusal"

@@ -24,18 +24,15 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot, SnapshotBase
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import delete_unneeded_segments as clean_log
-from raftstorage.node.snapshots import (
-    FetchedSnapshot,
-    SnapshotError,
-    SnapshotFetcher,
-    SnapshotObserver,
-    SnapshotSource,
-    SnapshotTooLarge,
+from raftstorage.node.snapshots.files import SYSTEM_FILES, SnapshotFiles
+from raftstorage.node.snapshots.install import (
+    database_name,
+    remove_database,
     remove_stale_databases,
     switch_database,
 )
-from raftstorage.node.snapshots.files import SYSTEM_FILES, SnapshotFiles
-from raftstorage.node.snapshots.install import database_name, remove_database
+from raftstorage.node.snapshots.receiver import FetchedSnapshot, SnapshotFetcher
+from raftstorage.node.snapshots.types import SnapshotError, SnapshotObserver, SnapshotSource, SnapshotTooLarge
 from raftstorage.node.wal import Wal
 
 log = logging.getLogger(__name__)

@@ -74,12 +74,12 @@ from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.node.transactions.reservations import ReservationPolicy
-from raftstorage.node.versions import VERSIONS, Versions, negotiate_version
+from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import INTERLEAVED_LEVEL, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import allowed_requests, has_role
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name
-from raftstorage.proto.versions import supported_range
+from raftstorage.proto.versions import negotiate_version, supported_range
 
 __all__ = ["SessionLimits", "StorageService"]
 

@@ -60,6 +60,3 @@ from raftstorage.node.wal.format import WalCorrupt, WalError
 from raftstorage.node.wal.wal import Wal
 
 __all__ = ["Wal", "WalCorrupt", "WalError"]
-
-# Former name, kept for compatibility.
-WalDamaged = WalCorrupt

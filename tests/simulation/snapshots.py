@@ -20,19 +20,17 @@ from raftstorage.node.peers.snapshots import SnapshotService
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import SnapshotBase
 from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
-from raftstorage.node.snapshots import (
-    FetchOptions,
+from raftstorage.node.snapshots.install import (
+    INITIAL_DATABASE,
     InstalledDatabase,
-    ServeOptions,
-    SnapshotFetcher,
-    SnapshotStore,
-    SourceFailed,
     current_database,
+    database_name,
     remove_stale_databases,
     switch_database,
 )
-from raftstorage.node.snapshots.install import INITIAL_DATABASE, database_name
-from raftstorage.node.snapshots.types import NullSnapshotObserver, total_bytes
+from raftstorage.node.snapshots.receiver import FetchOptions, SnapshotFetcher
+from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
+from raftstorage.node.snapshots.types import NullSnapshotObserver, SourceFailed, total_bytes
 from raftstorage.proto import INTERLEAVED_LEVEL
 from raftstorage.proto import raft_pb2 as pb
 

@@ -23,11 +23,10 @@ from raftstorage.node.versions import (
     Versions,
     check_join_compatibility,
     cluster_level,
-    negotiate_version,
 )
 from raftstorage.node.wal import Wal, WalError
 from raftstorage.node.wal import format as wal_format
-from raftstorage.proto.versions import format_range, supported_range
+from raftstorage.proto.versions import format_range, negotiate_version, supported_range
 
 from tests.support.engines import RocksEngine
 

@@ -14,7 +14,8 @@ from raftstorage.node.peers import liveness
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.liveness import LivenessMonitor
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource
-from raftstorage.node.snapshots import FetchOptions, ServeOptions
+from raftstorage.node.snapshots.receiver import FetchOptions
+from raftstorage.node.snapshots.sender import ServeOptions
 
 from tests.simulation.world import World
 from tests.support.polling import until

@@ -18,15 +18,9 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.peers.handshake import HelloRefused, RefusalKind
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource
 from raftstorage.node.rpc import server as rpc
-from raftstorage.node.snapshots import (
-    ServeOptions,
-    SnapshotError,
-    SnapshotUnavailable,
-    SourceFailed,
-    current_database,
-    remove_stale_databases,
-    switch_database,
-)
+from raftstorage.node.snapshots.install import current_database, remove_stale_databases, switch_database
+from raftstorage.node.snapshots.sender import ServeOptions
+from raftstorage.node.snapshots.types import SnapshotError, SnapshotUnavailable, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.support.polling import until

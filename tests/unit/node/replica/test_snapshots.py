@@ -20,9 +20,14 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot
 from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.snapshots import SnapshotInstaller
-from raftstorage.node.snapshots import FetchedSnapshot, SnapshotRefused, SnapshotTooLarge, SnapshotUnavailable
 from raftstorage.node.snapshots.files import SystemSnapshotFiles
-from raftstorage.node.snapshots.types import NullSnapshotObserver
+from raftstorage.node.snapshots.receiver import FetchedSnapshot
+from raftstorage.node.snapshots.types import (
+    NullSnapshotObserver,
+    SnapshotRefused,
+    SnapshotTooLarge,
+    SnapshotUnavailable,
+)
 from raftstorage.ops.local import free_ports
 
 from tests.support.engines import MemoryEngine

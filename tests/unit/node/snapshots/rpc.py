@@ -16,8 +16,9 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.peers.handshake import HelloRefused, PeerInfo
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService
 from raftstorage.node.rpc.server import Server as NodeServer
-from raftstorage.node.snapshots import FetchOptions, ServeOptions, SnapshotFetcher, SnapshotStore
 from raftstorage.node.snapshots.files import SystemSnapshotFiles
+from raftstorage.node.snapshots.receiver import FetchOptions, SnapshotFetcher
+from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto import raft_pb2_grpc
 

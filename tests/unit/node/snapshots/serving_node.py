@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import google_crc32c
-from raftstorage.node.snapshots import ServeOptions, SnapshotStore, stream_snapshot
 from raftstorage.node.snapshots.files import SystemSnapshotFiles
+from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore, stream_snapshot
 from raftstorage.node.snapshots.types import NullSnapshotObserver
 from raftstorage.proto import raft_pb2 as pb
 

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import google_crc32c
-from raftstorage.node.snapshots import FetchedSnapshot, FetchOptions, SnapshotFetcher, SourceFailed
-from raftstorage.node.snapshots.types import FORMAT, NullSnapshotObserver
+from raftstorage.node.snapshots.receiver import FetchedSnapshot, FetchOptions, SnapshotFetcher
+from raftstorage.node.snapshots.types import FORMAT, NullSnapshotObserver, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import ModelDisk

@@ -8,9 +8,8 @@ import random
 from pathlib import Path
 
 import pytest
-from raftstorage.node.snapshots import stream_snapshot
 from raftstorage.node.snapshots.files import SystemSnapshotFiles, ThreadWorker, remove_tree
-from raftstorage.node.snapshots.sender import SnapshotCorrupt
+from raftstorage.node.snapshots.sender import SnapshotCorrupt, stream_snapshot
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.unit.node.snapshots.serving_node import MIB, ServingNode, served

@@ -6,8 +6,15 @@ import json
 from pathlib import Path
 
 import pytest
-from raftstorage.node.snapshots import InstalledDatabase, current_database, remove_stale_databases, switch_database
-from raftstorage.node.snapshots.install import InstallError, database_name, remove_database
+from raftstorage.node.snapshots.install import (
+    InstalledDatabase,
+    InstallError,
+    current_database,
+    database_name,
+    remove_database,
+    remove_stale_databases,
+    switch_database,
+)
 
 
 def make_directory(directory: Path, name: str) -> Path:

@@ -6,14 +6,14 @@ import random
 from collections.abc import Callable
 
 import pytest
-from raftstorage.node.snapshots import (
+from raftstorage.node.snapshots.install import (
     InstalledDatabase,
-    SnapshotRefused,
+    InstallError,
     current_database,
     remove_stale_databases,
     switch_database,
 )
-from raftstorage.node.snapshots.install import InstallError
+from raftstorage.node.snapshots.types import SnapshotRefused
 
 from tests.simulation.model_disk import CRASH_MODES, Crash, ModelDisk
 from tests.unit.node.snapshots.sources import (

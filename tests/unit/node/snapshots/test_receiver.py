@@ -10,12 +10,8 @@ from collections.abc import AsyncGenerator, Iterable
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftstorage.node.snapshots import (
-    FetchOptions,
-    SnapshotTooLarge,
-    SnapshotUnavailable,
-    SourceFailed,
-)
+from raftstorage.node.snapshots.receiver import FetchOptions
+from raftstorage.node.snapshots.types import SnapshotTooLarge, SnapshotUnavailable, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import ModelDisk

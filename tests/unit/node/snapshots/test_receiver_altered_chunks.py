@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import google_crc32c
 import pytest
-from raftstorage.node.snapshots import SnapshotUnavailable
+from raftstorage.node.snapshots.types import SnapshotUnavailable
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import Crash

@@ -7,13 +7,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftstorage.node.snapshots import (
-    SnapshotRefused,
-    SnapshotTooLarge,
-    SnapshotUnavailable,
-    switch_database,
-)
-from raftstorage.node.snapshots.types import is_file_name
+from raftstorage.node.snapshots.install import switch_database
+from raftstorage.node.snapshots.types import SnapshotRefused, SnapshotTooLarge, SnapshotUnavailable, is_file_name
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import ModelDisk

@@ -10,8 +10,8 @@ from unittest import mock
 
 import google_crc32c
 import pytest
-from raftstorage.node.snapshots import ServeOptions, SnapshotError, stream_snapshot
-from raftstorage.node.snapshots.sender import BadRequest, TooManyReceivers
+from raftstorage.node.snapshots.sender import BadRequest, ServeOptions, TooManyReceivers, stream_snapshot
+from raftstorage.node.snapshots.types import SnapshotError
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.support.polling import until
