@@ -87,37 +87,6 @@ class BlobFiles(Protocol):
         """Copy the first `size` bytes of a file into `directory`. Raises OSError on failure."""
 
 
-class NoBlobFiles:
-    """The `BlobFiles` of an in-memory database. It links nothing, so all blob data is copied into the store."""
-
-    def link_segment(self, source: LogSegment) -> bool:
-        return False
-
-    def link_file(self, path: Path, name: str) -> bool:
-        return False
-
-    def register(self, name: str) -> None:
-        raise FileNotFoundError(name)
-
-    def read(self, name: str, offset: int, length: int) -> bytes:
-        raise FileNotFoundError(name)
-
-    def path(self, name: str) -> Path:
-        raise FileNotFoundError(name)
-
-    def sizes(self) -> dict[str, int]:
-        return {}
-
-    def remove(self, names: Collection[str]) -> None:
-        """Do nothing, because there are no files."""
-
-    def link_into(self, directory: Path, active_segment: str) -> bool:
-        return False
-
-    def copy_into(self, directory: Path, name: str, size: int) -> None:
-        raise FileNotFoundError(name)
-
-
 class LinkedBlobFiles:
     """`BlobFiles` stored in the database directory. RocksDB ignores files whose names it does not recognize."""
 

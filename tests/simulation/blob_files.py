@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from raftstorage.node.engine.blob_files import SUFFIX, LogSegment, NoBlobFiles
+from raftstorage.node.engine.blob_files import SUFFIX, LogSegment
 
 from tests.simulation.disk import SimFiles, _File
 from tests.simulation.model_disk import ModelDisk
+from tests.support.memory_store import NoBlobFiles
 
 #: File contents by name. A copy of a directory shares no files with the original.
 BlobFileContents = dict[str, bytes]

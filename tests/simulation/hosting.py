@@ -13,7 +13,7 @@ from typing import TypeVar
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.engine.addressing import command_prefix, database_number, is_catalog_entry
 from raftstorage.node.engine.catalog import DatabaseRow
-from raftstorage.node.engine.kv import NAMED_FAMILIES, MemoryStore
+from raftstorage.node.engine.kv import NAMED_FAMILIES
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader
 from raftstorage.node.transactions.joint import MIN_JOIN_TIMEOUT_SECONDS
@@ -28,6 +28,7 @@ from tests.simulation.store import MIN_LINKED_CHUNK_BYTES, SimDatabases, support
 from tests.simulation.tenant import Tenant
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
+from tests.support.memory_store import MemoryStore
 
 Done = TypeVar("Done")
 

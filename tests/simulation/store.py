@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
-from raftstorage.node.engine.kv import Change, MemoryStore
+from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.pack import Packs
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.types import ApplyResult
@@ -18,6 +18,7 @@ from raftstorage.proto import SITES_LEVEL
 
 from tests.simulation.blob_files import SimBlobFiles
 from tests.simulation.model_disk import ModelDisk
+from tests.support.memory_store import MemoryStore
 
 #: A MemoryStore's values and keys, by family.
 Contents: TypeAlias = tuple[dict[str, dict[bytes, bytes]], dict[str, list[bytes]]]

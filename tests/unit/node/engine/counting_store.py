@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from raftstorage.node.engine.kv import Change, MemoryStore
+from raftstorage.node.engine.kv import Change
+
+from tests.support.memory_store import MemoryStore
 
 
 class CountingStore(MemoryStore):

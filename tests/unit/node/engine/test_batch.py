@@ -8,11 +8,12 @@ import pytest
 from raftstorage.node.engine import state
 from raftstorage.node.engine.apply import CheckedCommit
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import Change, MemoryStore
+from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
 from tests.unit.node.engine.commands import change, entry, p64

@@ -10,13 +10,14 @@ import pytest
 import rocksdict
 from raftstorage.node.engine import rocksdb
 from raftstorage.node.engine.blobs import MAX_EXPIRED_PER_COMMAND
-from raftstorage.node.engine.kv import Change, DeleteRange, MemoryStore
+from raftstorage.node.engine.kv import Change, DeleteRange
 from raftstorage.node.engine.schema import blob_key, read_record_header
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import (
     DATA,
     OTHER,

@@ -12,10 +12,10 @@ from raftstorage.node.engine.catalog import (
     NoSuchDatabase,
 )
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.schema import COPIED_CHUNKS_FORMAT, DATABASES_FORMAT
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, rename
 
 

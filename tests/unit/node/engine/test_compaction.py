@@ -22,7 +22,6 @@ from raftstorage.node.engine.compaction import (
     space_needed,
     split_range,
 )
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.reclaim import MAX_WASTED_BYTES
 from raftstorage.node.engine.rocksdb import table_bytes
 from raftstorage.node.engine.types import EngineError, OperationInterrupted
@@ -30,6 +29,7 @@ from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import RocksEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import feed, in_fragments, p64
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30

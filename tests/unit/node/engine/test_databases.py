@@ -12,13 +12,13 @@ import pytest
 from raftstorage.node.engine import state
 from raftstorage.node.engine.addressing import command_prefix, database_number
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.rocksdb import open_store
 from raftstorage.node.engine.types import Z64, DatabaseDropped, EngineError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import NAMED_OID_LIMIT
 
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
 from tests.unit.node.engine.commands import allocate, change, p64

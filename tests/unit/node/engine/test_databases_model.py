@@ -14,13 +14,14 @@ from raftstorage.node.engine.blob_files import SUFFIX
 from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import NAMED_FAMILIES, MemoryStore
+from raftstorage.node.engine.kv import NAMED_FAMILIES
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.rocksdb import open_store
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.wal import Wal
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import upload
 from tests.unit.node.engine.blob_model import crc
 from tests.unit.node.engine.catalog_commands import LEVEL, create, drop, rename, to

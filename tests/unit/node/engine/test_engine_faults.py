@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftstorage.node.engine.kv import FAMILIES, Change, MemoryStore
+from raftstorage.node.engine.kv import FAMILIES, Change
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import allocate, feed, p64
 
 LAST = b"\xff" * 8

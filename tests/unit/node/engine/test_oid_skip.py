@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.raft.membership import Membership, force_single_member
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import OID_SKIP_LEVEL
@@ -14,6 +13,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import NAMED_OID_LIMIT, RESERVED_RANGE_START, skip_oids
 
 from tests.support.engines import MemoryEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create
 from tests.unit.node.engine.site_commands import TAKEOVER, follow, set_site_role
 from tests.unit.node.transactions.fake_node import Node

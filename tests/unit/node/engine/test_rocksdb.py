@@ -16,7 +16,7 @@ from unittest import mock
 import google_crc32c
 import pytest
 from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.kv import FAMILIES, KeyValueStore, MemoryStore
+from raftstorage.node.engine.kv import FAMILIES, KeyValueStore
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import FORMAT
 from raftstorage.node.engine.types import Z64, Checkpoint, EngineError, EngineWriteError
@@ -25,6 +25,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fragments import split_into_fragments
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 

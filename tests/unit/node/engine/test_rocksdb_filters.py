@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 import rocksdict
 from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.kv import Change, MemoryStore
+from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.rocksdb import RocksStore
 
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import p64
 
 OBJECTS, TIDS = 600, 12

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import change, everything, feed, in_fragments, p64
 from tests.unit.node.engine.site_commands import (
     FOLLOWING,

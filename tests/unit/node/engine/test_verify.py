@@ -12,7 +12,6 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.schema import MAX_INLINE_BYTES, seal
 from raftstorage.node.engine.types import OperationInterrupted, PackedError
 from raftstorage.node.engine.verify import BYTES_PER_STEP, ITEMS_PER_STEP, MAX_REPORTED_PROBLEMS, DatabaseScan
@@ -20,6 +19,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fuzzing import explore
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import DATA, upload, with_blob
 from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 from tests.unit.node.engine.machine import EngineMachine

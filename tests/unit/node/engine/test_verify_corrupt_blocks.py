@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.engine.verify import scan_batches
 
 from tests.support.engines import RocksEngine, StoreEngine
+from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 
 OBJECTS = 3000

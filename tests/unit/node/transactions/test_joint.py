@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from raftstorage.node.engine.addressing import command_prefix, database_number
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import MemoryStore
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, NotLeader
@@ -20,6 +19,7 @@ from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.memory_store import MemoryStore
 from tests.support.transaction_parts import collect_parts
 from tests.unit.node.transactions.fake_node import NOW, A, B, C, change, oid
 
