@@ -9,23 +9,24 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+import grpc.aio
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver, LeadershipLost
+from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_unpacked
-from raftstorage.node.upkeep.members import MemberPoller
-from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.node.upkeep.options import Settings, UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
-from raftstorage.proto.admin_pb2 import UpkeepSettings, UpkeepState, UpkeepStatus
+from raftstorage.proto.admin_pb2 import StatusRequest, UpkeepSettings, UpkeepState, UpkeepStatus
 from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
 from raftstorage.proto.storage_pb2 import CatalogCommand, Command
 from raftstorage.proto.tids import tid_to_seconds
@@ -40,6 +41,8 @@ SAVE_INTERVAL_SECONDS = 60.0
 TRUSTED_TIME_SAVE_SECONDS = 3600
 #: The pause after an unexpected error in the supervisor itself.
 ERROR_PAUSE_SECONDS = 15.0
+POLL_INTERVAL_SECONDS = 5.0
+STATUS_TIMEOUT_SECONDS = 3.0
 
 
 @dataclass
@@ -236,3 +239,34 @@ def _summarize(state: UpkeepState, now: float) -> object:
             for job in state.jobs
         ],
     )
+
+
+class MemberPoller:
+    """Polls the members that `addresses` returns by node id.
+
+    Attributes:
+        settings: The latest settings of each member that has responded.
+        has_polled: Every member has had one chance to respond.
+    """
+
+    def __init__(self, cluster_id: str, addresses: Callable[[], Mapping[int, str]]) -> None:
+        self.settings: dict[int, Settings] = {}
+        self.has_polled = False
+        self._cluster_id = cluster_id
+        self._addresses = addresses
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.gather(*(self._poll(*member) for member in self._addresses().items()))
+            self.has_polled = True
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def _poll(self, node_id: int, address: str) -> None:
+        """Record a member's settings, if it responds."""
+        try:
+            async with asyncio.timeout(STATUS_TIMEOUT_SECONDS), connect_admin(address) as admin:
+                reply = await admin.Status(StatusRequest())
+        except (grpc.aio.AioRpcError, OSError):
+            return
+        if (reply.cluster_id, reply.node_id) == (self._cluster_id, node_id):
+            self.settings[node_id] = dict(reply.upkeep.settings.options)

@@ -14,7 +14,6 @@ from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
 from raftstorage.ops.backups.gc_mark import has_backup_mark
-from raftstorage.ops.backups.initial_restore import begin_initial_restore, complete_initial_restore
 from raftstorage.ops.backups.restore import is_empty_directory
 from raftstorage.ops.backups.restore_targets import (
     restore_to_cluster,
@@ -27,6 +26,7 @@ from raftstorage.ops.commands.restore_in_place import run_in_place
 from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
 
@@ -140,3 +140,21 @@ def restore(
         fields["databases"] = {name: {"last": tid.hex()} for name, tid in tids.items()}
         text = "\n".join([*(f"database {name}: {format_point_in_time(tid)}" for name, tid in tids.items()), text])
     print_result(text, fields, as_json)
+
+
+def begin_initial_restore(catalog: Catalog) -> bool:
+    """Record that the restore has started. Return False if it is already complete, and must not be repeated."""
+    found = catalog.list()
+    if found.initial_restore == pb.RESTORE_COMPLETE:
+        return False
+    if not found.awaits_restore:
+        raise CommandError(
+            "cannot run the initial restore: the cluster has other data, or its nodes do not have "
+            "--await-restore. Nothing was changed. Restore into a new cluster, or use --in-place"
+        )
+    return catalog.advance_initial_restore(pb.RESTORE_STARTED).initial_restore == pb.RESTORE_STARTED
+
+
+def complete_initial_restore(catalog: Catalog) -> None:
+    """Record that all databases are restored, which lets clients in."""
+    catalog.advance_initial_restore(pb.RESTORE_COMPLETE)

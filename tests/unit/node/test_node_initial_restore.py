@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.client import ClientDisconnected
-from raftstorage.ops.backups.initial_restore import begin_initial_restore
+from raftstorage.ops.commands.restore import begin_initial_restore
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.ledger import run

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from raftstorage.node.replica.uncommitted import UncommittedAge
+from raftstorage.node.replica.state import UncommittedAge
 
 #: The log's last index and the applied index in each second, and the expected ages.
 CASES = {

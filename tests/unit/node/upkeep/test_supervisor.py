@@ -18,7 +18,7 @@ from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.node.node import Node
 from raftstorage.node.service.admin.cluster_monitor import REQUEST
-from raftstorage.node.upkeep import facts, members, runner, supervisor
+from raftstorage.node.upkeep import facts, runner, supervisor
 from raftstorage.node.upkeep.schedule import JOBS, Schedule
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands import pack, sites
@@ -96,7 +96,7 @@ class Site(ExitStack):
 @pytest.fixture
 def site(tmp_path, monkeypatch, wait_for):
     monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.05)
-    monkeypatch.setattr(members, "POLL_INTERVAL_SECONDS", 0.5)
+    monkeypatch.setattr(supervisor, "POLL_INTERVAL_SECONDS", 0.5)
     with Site(tmp_path, monkeypatch, wait_for) as site:
         yield site
 
