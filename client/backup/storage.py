@@ -24,8 +24,9 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_ti
 from ..cluster.blobs import is_intact
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
+from .archive import Archive
 from .locations import open_store
-from .manifest import DATABASES, Archive, SegmentInfo
+from .manifest import DATABASES, SegmentInfo
 from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
 from .stores import BackupError, Missing
 

@@ -19,8 +19,9 @@ from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.retry import Send
 from raftstorage.client.routing.witnesses import WitnessedBarrier, rank_witnesses
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.transport.calls import Endpoint, configure_socket
+from raftstorage.proto.transport.calls import configure_socket
 from raftstorage.proto.transport.channels import CALLS_METHOD, MAX_MESSAGE_BYTES
+from raftstorage.proto.transport.client_calls import Endpoint
 from raftstorage.proto.transport.http2 import (
     HEADERS_RECEIVED,
     MESSAGE_OFFSET,

@@ -30,8 +30,8 @@ from raftstorage.client.routing.retry import Backoff, Call, Random
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.tids import Z64, next_tid
-from raftstorage.proto.transport.calls import ClientCall
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, SESSION_KEY, SESSION_METHOD, open_stream
+from raftstorage.proto.transport.client_calls import ClientCall
 from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import Access
 

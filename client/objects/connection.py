@@ -77,7 +77,7 @@ class Connection:
         self.read_set: ReadSet = ReadSet()
         self.index_state: IndexStateTable = IndexStateTable(self)
         self.indexing: IndexUpdater = IndexUpdater(self)
-        self.unfinished = UnfinishedObjects(self)
+        self._unfinished = UnfinishedObjects(self)
         self.has_lost_changes = False  # True if closing the database aborted uncommitted changes
         self.is_shared = False  # True while an event loop and a worker thread both use the connection
         self.keeps_objects = False  # True if its objects stay in use after the transaction, so it is not reused
@@ -420,8 +420,8 @@ class Connection:
 
     def _load_state(self, obj: Persistent) -> None:
         oid = obj._p_oid
-        if oid in self.unfinished.oids:
-            self.unfinished.check_ghost(obj)
+        if oid in self._unfinished.oids:
+            self._unfinished.check_ghost(obj)
         if self.strict_checker is not None:
             self.strict_checker.require_usable(obj)
         if self.transaction_manager is None:
@@ -475,8 +475,8 @@ class Connection:
         obj._p_estimated_size = len(data)
         if oid in self.indexing.verified:
             del self.indexing.verified[oid]
-        if oid in self.unfinished.oids:
-            self.unfinished.loaded.append(oid)
+        if oid in self._unfinished.oids:
+            self._unfinished.loaded.append(oid)
         if oid in self.read_set.pending_nodes:
             self.read_set.add(obj)
         if self.strict_checker is not None:

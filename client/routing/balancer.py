@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.transport.calls import Endpoint
+from raftstorage.proto.transport.client_calls import Endpoint
 
 #: A replica's default weight in the distribution of reads.
 DEFAULT_READ_WEIGHT = 100

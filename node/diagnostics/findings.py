@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator, Sequence, Set
-from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Literal
 
-from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS, UPKEEP_LEVEL
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.addresses import join_database
-from raftstorage.proto.databases import is_default_name
-from raftstorage.proto.settings.upkeep import VERIFY
-from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
-from raftstorage.proto.tids import next_tid, tid_to_seconds
+from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.util.text import format_count
 
-from .backups import is_subscriber_overdue
 from .clocks import cluster_time, describe_leader_clock
+from .data_findings import check_databases, check_offloader, check_upkeep
+from .finding import Finding
 from .problems import split_problem
 from .status import (
     MAX_STALL_SECONDS,
@@ -36,7 +30,6 @@ from .status import (
     is_voter,
     leader_of,
 )
-from .upkeep import describe_differences, find_upkeep_source, is_overdue
 
 #: A member is reported as lagging if it is behind by more than this many seconds or log entries.
 MAX_LAG_SECONDS = 10.0
@@ -55,8 +48,6 @@ MIN_HOT_SPOT_CONFLICTS, MIN_HOT_SPOT_SHARE = 30, 0.2
 #: A certificate is reported if its remaining validity is below both this time and this fraction of its lifetime.
 #: Tools that renew certificates do so when a third of the lifetime remains.
 CERTIFICATE_WARNING_SECONDS, CERTIFICATE_WARNING_SHARE = 14 * 86_400.0, 0.2
-#: The offloader is reported if its last complete pass is older than this.
-MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
 #: The advice for a command that the nodes deny access to.
 TLS_ADVICE = "use --tls to give a directory with a certificate that the nodes accept"
 #: Maps a substring of a TLS verification error to the advice for it.
@@ -74,26 +65,6 @@ _TLS_ERROR_ADVICE = {
 _NO_CLUSTER_ERROR = "in no cluster yet"
 #: A substring of gRPC's error for a host name that does not resolve.
 DNS_ERROR = "errors resolving"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem and the advice for it.
-
-    Attributes:
-        text: A short statement of what is wrong.
-        advice: What to do, in whole sentences. A command that the user can copy comes last.
-        grave: Commits are impossible, or one more failure would stop them.
-        advisory: The problem is no fault of the cluster, and so does not make it degraded.
-    """
-
-    text: str
-    advice: str
-    grave: bool = False
-    advisory: bool = False
-
-    def __str__(self) -> str:
-        return f"{self.text}\n  -> {self.advice}"
 
 
 Health = Literal["healthy", "degraded", "unavailable"]
@@ -115,9 +86,9 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
         *_check_members(statuses),
         *_check_nodes(statuses),
         *_check_contention(statuses),
-        *_check_databases(statuses),
-        *_check_offloader(statuses),
-        *_check_upkeep(statuses),
+        *check_databases(statuses),
+        *check_offloader(statuses),
+        *check_upkeep(statuses),
     ]
     return sorted(found, key=lambda finding: not finding.grave)
 
@@ -543,162 +514,4 @@ def _check_contention(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 f"its transaction has voted but not finished, and the lock expires in {hold.left:.0f} "
                 f"s. To release it now: {end}",
                 advisory=True,
-            )
-
-
-def _check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report the problems with the subscribers and sites of each database that the leader's response describes."""
-    leader = leader_of(statuses)
-    if leader is None or (reply := leader.reply) is None:
-        return
-    databases: list[tuple[str, pb.DatabaseStatus | pb.StatusReply]] = [
-        (each.name if each.number else "", each) for each in reply.databases
-    ]
-    for name, database in databases or [(reply.database, reply)]:
-        location = join_database(leader.address or "HOST:PORT", name)
-        # Without the name, the command in the advice would act on the default database.
-        option = "" if is_default_name(name) else f" --database {location}"
-        for finding in (
-            *_check_subscribers(database.copies, cluster_time(reply), option),
-            *_check_site(database, cluster_time(reply), location, option),
-            *_check_filling(database, option),
-        ):
-            yield replace(finding, text=f"database {name}: {finding.text}") if option else finding
-
-
-def _check_filling(database: pb.DatabaseStatus | pb.StatusReply, option: str) -> Iterator[Finding]:
-    if database.filled_to:
-        is_incomplete = database.filled_to < database.last_tid
-        yield Finding(
-            "the database is being filled by an import or restore, and refuses garbage collection and promotion"
-            + (". Its latest state may lack objects, and is not backed up or replicated" if is_incomplete else ""),
-            "wait for the copy, or repeat its command if it was interrupted. If it has finished, or to keep an "
-            f"abandoned copy as it is: raftstorage end-copy{option}",
-        )
-
-
-def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report a halted blob store, and an offloader that fails or does not run."""
-    leader = leader_of(statuses)
-    if leader is None or (reply := leader.reply) is None:
-        return
-    tier = reply.tier
-    if tier.halted:
-        yield Finding(
-            "the blob store is halted, because another copy of this cluster has used it",
-            "stop that copy for good, and then run raftstorage blobs adopt",
-        )
-    elif tier.complete and (age := cluster_time(reply) - tier.complete) > MAX_OFFLOADER_AGE_SECONDS:
-        yield Finding(
-            f"the offloader has not finished a pass for {age / 86_400:.1f} days"
-            + (f" ({tier.problem})" if tier.problem else ""),
-            "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
-        )
-    elif tier.problem:
-        yield Finding(f"the offloader reports a problem ({tier.problem})", "check the offloader's log")
-
-
-def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report upkeep jobs that are overdue or failing, and options on which the nodes disagree."""
-    source = find_upkeep_source(statuses)
-    for job in source.upkeep.state.jobs:
-        advice = (
-            f"remove the cause; the job is retried automatically. The leader logs its output as job={job.name}"
-        )
-        if is_overdue(job, cluster_time(source)):
-            yield Finding(
-                f"the {job.name} job is overdue ({job.last_error if job.failures else job.state})", advice
-            )
-        elif job.failures:  # a failed verification may mean corrupt data
-            yield Finding(f"the {job.name} job failed ({job.last_error})", advice, advisory=job.name != VERIFY)
-    # These are advisory, because `status --strict` must pass during the rolling restart that changes an option.
-    if differences := "; ".join(describe_differences(statuses)):
-        yield Finding(
-            f"the nodes' upkeep options differ ({differences})",
-            "restart the nodes with the same options. Nothing is deleted under an option that differs",
-            advisory=True,
-        )
-    if source.upkeep.settings.options and 0 < source.level < UPKEEP_LEVEL:
-        yield Finding("the upkeep jobs do not run yet", "finish the upgrade of all nodes", advisory=True)
-
-
-def _check_site(
-    database: pb.DatabaseStatus | pb.StatusReply, now: float, location: str, option: str
-) -> Iterator[Finding]:
-    """Report a secondary site that is not keeping up, and problems left over from a promotion."""
-    if not database.HasField("followed"):
-        return
-    found = database.followed
-    if found.untold:
-        site, how = (
-            found.site,
-            f"raftstorage follow fences that site once it responds, and so does raftstorage promote{option}",
-        )
-        if is_backup(site):
-            site, how = f"the site of {site}", f"raftstorage promote{option} --site HOST:PORT fences that site"
-        yield Finding(
-            f"{site} may also accept writes, because this cluster was promoted, but could not fence it yet",
-            f"make applications write only to this cluster. Running {how}. If it will never run again: "
-            f"raftstorage promote{option} --gone",
-            grave=True,
-        )
-    elif found.stopped:
-        if database.last_tid > found.common:
-            since = f"--since {next_tid(found.common).hex()}"
-            yield Finding(
-                f"the commits here after {found.common.hex()} are missing from {found.site}, which is "
-                "now the primary site",
-                f"list them with raftstorage log {since} -n 0 --database {location}, save them "
-                f"with raftstorage export only.fs --blob-dir only.blobs {since} --from "
-                f"{location}, and repeat the changes that you need on the primary site",
-            )
-    elif found.trouble:
-        yield Finding(
-            f"replication from {found.site} is failing ({found.trouble})", "check the log of raftstorage follow"
-        )
-    elif found.whole_from:
-        yield Finding(
-            f"this site cannot serve reads yet, because a pack at {found.site} removed transactions that had "
-            "not been replicated",
-            "wait until replication has caught up"
-            + (", and find out why it was interrupted for so long" if found.complete else ""),
-        )
-    elif now - found.complete > (MAX_BACKUP_SITE_LAG_SECONDS if is_backup(found.site) else MAX_SITE_LAG_SECONDS):
-        since = f"for {now - found.complete:.0f} s" if found.complete else "yet"
-        yield Finding(
-            f"this cluster has not caught up with {found.site} {since}",
-            "check the log of raftstorage follow (or serve --follow), and the network between the sites",
-        )
-
-
-def _check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) -> Iterator[Finding]:
-    """Report subscribers, such as backups, that are missing, outdated, incomplete, or failed a test restore."""
-    for each in subscribers:
-        name, word = (
-            (f"the subscriber {each.name!r}", shlex.quote(each.name))
-            if each.name.removeprefix(SITE_SUBSCRIBER_PREFIX)
-            else ("a subscriber", "SUBSCRIBER")
-        )
-        word += option
-        age = now - each.complete
-        if each.missing:
-            yield Finding(
-                f"{name} is missing from its location",
-                f"mount its disk or put it back. If it was removed on purpose: raftstorage unsubscribe {word}",
-            )
-        elif is_subscriber_overdue(each, now):
-            old = f"{age / 86_400:.1f} days" if age >= 86_400 else f"{age / 60:.0f} minutes"
-            yield Finding(
-                f"{name} is {old} old",
-                f"find out why it is not being updated. If it is no longer needed: raftstorage unsubscribe {word}",
-            )
-        if each.problem:
-            yield Finding(
-                f"{name} could not be restored ({each.problem})",
-                "check the log of the test restore, and make another backup until the cause is known",
-            )
-        if each.incomplete:
-            yield Finding(
-                f"{name} is missing history that a pack removed after it stopped waiting",
-                "bring it up to date. There will be a gap in its history",
             )

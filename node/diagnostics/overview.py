@@ -13,7 +13,8 @@ from raftstorage.proto.util.text import format_duration, format_size
 
 from .clocks import cluster_time
 from .databases import DatabaseSummary, has_names, summarize_databases
-from .findings import Finding, Health, assess_health, diagnose
+from .finding import Finding
+from .findings import Health, assess_health, diagnose
 from .status import SHORT_ID_LENGTH, NodeStatus, find_common_timeline, leader_of
 from .upkeep import find_upkeep_source, list_notices
 

@@ -24,8 +24,9 @@ from raftstorage.node.snapshots.sender import (
 )
 from raftstorage.node.snapshots.types import MAX_CHUNK_BYTES, SnapshotError, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
-from raftstorage.proto.transport.calls import EOF, ClientCall
+from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel
+from raftstorage.proto.transport.client_calls import ClientCall
 
 log = logging.getLogger(__name__)
 

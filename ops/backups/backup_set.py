@@ -16,15 +16,9 @@ from datetime import datetime
 from functools import reduce
 from typing import NamedTuple, TypeAlias
 
+from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive, parse_point
 from raftstorage.client.backup.locations import open_subdirectory
-from raftstorage.client.backup.manifest import (
-    DATABASES,
-    FUTURE_TOLERANCE_SECONDS,
-    Archive,
-    CorruptManifest,
-    NoSuchMoment,
-    parse_point,
-)
+from raftstorage.client.backup.manifest import DATABASES, CorruptManifest, NoSuchMoment
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles

@@ -17,14 +17,8 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 
-from raftstorage.client.backup.manifest import (
-    BLOBS,
-    SEGMENTS,
-    Archive,
-    SegmentInfo,
-    blob_name,
-    read_manifest,
-)
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import BLOBS, SEGMENTS, SegmentInfo, blob_name, read_manifest
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing, Refused, Unavailable
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.tids import MAX_TID, Z64

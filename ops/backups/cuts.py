@@ -20,16 +20,14 @@ from dataclasses import dataclass, replace
 from itertools import count, islice
 from typing import NamedTuple
 
+from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive, try_create
 from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import (
     FORMAT,
-    FUTURE_TOLERANCE_SECONDS,
     MAX_MANIFEST_NUMBER,
-    Archive,
     CorruptManifest,
     encode_checksummed,
     read_checksummed,
-    try_create,
 )
 from raftstorage.client.backup.stores import File, Missing, Store
 from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, MIN_RETAINED_MANIFESTS, delete_files

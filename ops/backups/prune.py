@@ -12,7 +12,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import BLOBS, Archive, Manifest, SegmentInfo, blob_name
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Missing
 from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import Archive, Manifest, SegmentInfo
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import Manifest, SegmentInfo
 from raftstorage.ops.backups.compaction import Slice
 from raftstorage.proto.tids import Z64
 

@@ -13,7 +13,8 @@ from dataclasses import replace
 from itertools import groupby, islice
 from typing import TYPE_CHECKING
 
-from raftstorage.client.backup.manifest import BLOBS, Archive, Manifest, SegmentInfo, blob_name
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.ops.backups.cleanup import read_old_parts

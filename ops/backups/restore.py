@@ -13,8 +13,9 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
-from raftstorage.client.backup.manifest import Archive, SegmentInfo
+from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster, gc_marker

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog

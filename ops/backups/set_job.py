@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftstorage.client.backup.manifest import Archive, Manifest
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.cluster.filling import read_fill_state

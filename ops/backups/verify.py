@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import groupby
 
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.external_sort import ExternalSorter
-from raftstorage.client.backup.manifest import Archive, SegmentInfo
+from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import IndexEntry, Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError, Missing
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader

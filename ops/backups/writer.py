@@ -12,13 +12,8 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftstorage.client.backup.manifest import (
-    IDLE_PUBLISH_INTERVAL_SECONDS,
-    Archive,
-    Manifest,
-    SegmentInfo,
-    blob_name,
-)
+from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Archive
+from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import gc_marker

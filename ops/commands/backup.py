@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.arguments.backup_key import with_key_file

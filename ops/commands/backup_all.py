@@ -8,8 +8,9 @@ from itertools import chain
 from typing import Any
 
 import typer
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException

@@ -33,7 +33,7 @@ from raftstorage.proto.util.text import format_count, format_size, parse_size
 
 # The offloader and the backup reader import ZODB, which `verify` and `adopt` do not need.
 if TYPE_CHECKING:
-    from raftstorage.client.backup.manifest import Archive
+    from raftstorage.client.backup.archive import Archive
     from raftstorage.ops.tier.offloader import PassResult
 
 #: The text output lists at most this many objects; `--json` has all of them.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.filling import read_fill_state

@@ -15,8 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import IO, Any
 
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, SegmentInfo
+from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import Item, PackEvent
 from raftstorage.client.backup.stores import Store, Unavailable
 from raftstorage.client.cluster import Cluster, gc_marker

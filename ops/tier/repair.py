@@ -7,8 +7,8 @@ from functools import partial
 from typing import IO
 
 import google_crc32c
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster import Cluster

@@ -29,7 +29,8 @@ from raftstorage.proto.util.text import sanitize_text
 from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
 
 from . import dialing
-from .calls import EOF, Channel, ClientCall, Connection, Endpoint, connect, start_connection
+from .calls import EOF, Connection
+from .client_calls import Channel, ClientCall, Endpoint, connect, start_connection
 from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress, ip_hint
 from .relay import RELAY_METHOD, Route, splice
 from .sockets import close_after_fork

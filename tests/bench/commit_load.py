@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.transport.calls import ClientCall, connect
 from raftstorage.proto.transport.channels import (
     CALLS_METHOD,
     MAX_MESSAGE_BYTES,
@@ -21,6 +20,7 @@ from raftstorage.proto.transport.channels import (
     SESSION_METHOD,
     open_stream,
 )
+from raftstorage.proto.transport.client_calls import ClientCall, connect
 
 
 class Load(NamedTuple):

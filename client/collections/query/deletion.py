@@ -45,14 +45,14 @@ def delete_members(scope: QueryContext, matches: Iterable[int]) -> int:
     with TemporaryFile() as file:
         removals = _sort_in_file(_plan_removals(index_set, _load_members(scope, member_ids), unloader), file)
         try:
-            scope.jar.unfinished.tracks_dicts = False
+            scope.jar._unfinished.tracks_dicts = False
             _detach_members(index_set, _load_members(scope, member_ids), unloader)
             _remove_entries(index_set, removals, unloader)
         except BaseException:
             savepoint.rollback()
             raise
         finally:
-            scope.jar.unfinished.tracks_dicts = True
+            scope.jar._unfinished.tracks_dicts = True
     return len(member_ids)
 
 

@@ -278,7 +278,7 @@ class RestoreUndoCheck:
             last = self._storage.cluster.read_point()
         reader = TransactionReader(self._storage.cluster, last, on_pack="raise")
         for committed in reader.transactions(self._unread_tid, last):
-            for record in transaction:
+            for record in committed:
                 data = decode_record(self._storage, record.data) or b""
                 self._add_record(data, is_undone=committed.tid in self._tids)
             if self._has_undone_change and self._has_kept_change and not self._is_mergeable:

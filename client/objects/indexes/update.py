@@ -43,7 +43,7 @@ class IndexingConnection(ObjectWriter, Protocol):
 
     index_state: IndexStateTable
     indexing: IndexUpdater
-    unfinished: UnfinishedObjects
+    _unfinished: UnfinishedObjects
     strict_checker: StrictChecker | None
 
 
@@ -108,7 +108,7 @@ class IndexUpdater:
 
     def update_before_query(self) -> None:
         """Bring the indexes up to date with the transaction's changes before a query."""
-        if (unfinished := self._connection.unfinished).loaded:
+        if (unfinished := self._connection._unfinished).loaded:
             unfinished.mark_changed()
         registered, new = self._connection.registered, self._connection.new_objects
         limit = MAX_UNFLUSHED_CHANGES + unfinished.allowance
@@ -138,7 +138,7 @@ class IndexUpdater:
 
     def register_references(self) -> None:
         """Make foreign keys record themselves on the objects that unsaved changes refer to."""
-        self._connection.unfinished.mark_changed()
+        self._connection._unfinished.mark_changed()
         self.changed_members(_CONTAINERS)
         for number, changed in list(self._changed.items()):
             found = changed and number != _CONTAINERS and self.collection(number)

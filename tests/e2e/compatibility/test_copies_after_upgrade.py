@@ -7,8 +7,8 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.sites.replicator import Replicator

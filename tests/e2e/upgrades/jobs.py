@@ -9,8 +9,8 @@ from hashlib import sha256
 from pathlib import Path
 
 from raftstorage.client import ClientStorage
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 
 from tests.e2e.membership import eventually
 from tests.e2e.released import Release

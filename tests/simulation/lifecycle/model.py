@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import google_crc32c
-from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import PackedError

@@ -15,8 +15,8 @@ from functools import partial
 
 # Commands import these modules lazily, but they must be loaded before the simulation patches them.
 import raftstorage.ops.sites.sources  # noqa: F401
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.sites.replicator import EXPECTED_ERRORS

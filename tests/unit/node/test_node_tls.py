@@ -31,8 +31,8 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.auth import new_token
 from raftstorage.proto.storage_pb2 import Abort, Request, Transaction, Vote
-from raftstorage.proto.transport.calls import Endpoint
 from raftstorage.proto.transport.channels import SESSION_KEY, command_channel
+from raftstorage.proto.transport.client_calls import Endpoint
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
 from ZODB.POSException import ReadOnlyError, StorageError

@@ -22,8 +22,8 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.times import read_periods

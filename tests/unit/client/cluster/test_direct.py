@@ -21,8 +21,8 @@ from raftstorage.client.routing.retry import Call, Send, commit_call
 from raftstorage.node.rpc.server import Server
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto import storage_pb2_grpc
-from raftstorage.proto.transport.calls import Endpoint
 from raftstorage.proto.transport.channels import SESSION_KEY
+from raftstorage.proto.transport.client_calls import Endpoint
 
 #: Timeout for a response, in seconds.
 TIMEOUT_SECONDS = 0.2

@@ -5,8 +5,8 @@ import transaction
 from persistent.list import PersistentList
 from raftstorage.client import BackupStorage, POSKeyError
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.collections import Collection, each
 from raftstorage.ops.backups.writer import back_up
 

@@ -5,8 +5,8 @@ from itertools import count, repeat
 import pytest
 from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.collections import Collection, StillReferred
 from raftstorage.client.collections.indexing import repair
 from raftstorage.ops.backups.backup_set import RestorePoint

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import admin
 from raftstorage.client.storage.commit.gaps import end_copy
 from raftstorage.client.storage.history.transaction_reader import CommittedTransaction

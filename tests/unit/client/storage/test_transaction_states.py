@@ -18,8 +18,8 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, NoSuchDatabase
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place import restore_in_place

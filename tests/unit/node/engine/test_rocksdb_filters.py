@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 import rocksdict
-from raftstorage.node.engine import rocksdb
+from raftstorage.node.engine import rocksdb, rocksdb_cursor
 from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.rocksdb import RocksStore
 
@@ -143,7 +143,7 @@ def test_lookup_skips_tables_without_the_object(opened: Open) -> None:
 
 
 def test_a_long_scan_does_not_fill_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rocksdb, "MAX_CACHED_SCAN_OBJECTS", 100)
+    monkeypatch.setattr(rocksdb_cursor, "MAX_CACHED_SCAN_OBJECTS", 100)
     store = RocksStore(tmp_path / "db")
     store.write([("records", p64(oid) + p64(1), bytes(500)) for oid in range(2000)])
     store.flush()

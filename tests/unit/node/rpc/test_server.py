@@ -21,8 +21,9 @@ from raftstorage.node.rpc.tls import Security
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import roles_from_uris
 from raftstorage.proto.transport import calls
-from raftstorage.proto.transport.calls import EOF, ClientCall, Endpoint, TlsConfig, connect
+from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel
+from raftstorage.proto.transport.client_calls import ClientCall, Endpoint, TlsConfig, connect
 from raftstorage.proto.transport.http2 import Http2Connection, encode_headers
 from raftstorage.proto.transport.tls import GUEST_NAME, Access, TlsFiles
 from raftstorage.proto.util.event_loop import new_event_loop

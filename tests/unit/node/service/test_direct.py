@@ -11,8 +11,8 @@ from raftstorage.client.cluster.direct import DirectStream
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.node.service import invalidations
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.transport.calls import Endpoint
 from raftstorage.proto.transport.channels import SESSION_KEY
+from raftstorage.proto.transport.client_calls import Endpoint
 
 from tests.unit.node.service.harness import ROOT, Client, World, oid, run, world
 

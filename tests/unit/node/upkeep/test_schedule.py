@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.backup.manifest import Archive
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.node.diagnostics.upkeep import is_overdue
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from raftstorage.client import Blob
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops import retries
 from raftstorage.ops.backups import job
 from raftstorage.ops.cli import app

@@ -3,7 +3,8 @@
 import os
 
 import pytest
-from raftstorage.client.backup.manifest import Archive, CorruptManifest
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import CorruptManifest
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.ops.backups import cuts
 from raftstorage.ops.backups.cuts import Cut, CutEntry, CutFiles

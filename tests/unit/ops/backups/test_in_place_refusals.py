@@ -7,8 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused

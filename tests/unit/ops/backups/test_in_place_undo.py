@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from persistent import Persistent
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.collections import Collection
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place import restore_in_place

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import Archived, DirectoryStore, Refused
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.backups.verify import verify

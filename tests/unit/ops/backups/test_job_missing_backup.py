@@ -6,8 +6,8 @@ import shlex
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.ops.backups.verify import verify

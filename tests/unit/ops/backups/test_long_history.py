@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import DirectoryStore, Missing, Refused
 from raftstorage.client.cluster.admin import list_subscriptions
 from raftstorage.ops.backups import cleanup, compaction, job

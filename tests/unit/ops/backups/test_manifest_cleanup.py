@@ -12,8 +12,8 @@ import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup import manifest as manifest_module
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing, Unavailable
 from raftstorage.ops.backups import prune as prune_module
 from raftstorage.ops.backups.cleanup import clean_up, delete_files, find_obsolete_files

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup import manifest as module
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app

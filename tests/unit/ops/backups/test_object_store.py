@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.backups import compaction, job
 from raftstorage.ops.cli import app

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import Exists, Missing
 from raftstorage.ops.cli import app
 from raftstorage.proto.stores import bucket as object_store

@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.backups import writer

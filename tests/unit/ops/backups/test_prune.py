@@ -17,7 +17,8 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import BackupStorage, Blob, ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Refused
 from raftstorage.ops.backups import compaction
 from raftstorage.ops.backups import prune as prune_module

@@ -13,8 +13,9 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import BackupStorage, Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup import segment
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.ops.backups import compaction
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune

@@ -11,8 +11,9 @@ from unittest.mock import Mock
 import pytest
 from raftstorage.client import Blob, Database
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, blob_name
+from raftstorage.client.backup.manifest import blob_name
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.backups import compaction, job
 from raftstorage.ops.backups.job import BackupJob

@@ -12,8 +12,8 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.locks import FileLock
 from raftstorage.ops.backups.restore import LOCK, WORK_PREFIX, restore_into

@@ -8,8 +8,9 @@ from dataclasses import replace
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, NoSuchMoment
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import admin, gc_marker

@@ -8,8 +8,8 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.filling import end_filling

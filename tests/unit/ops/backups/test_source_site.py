@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import PackEvent
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import list_subscriptions, unsubscribe

@@ -10,8 +10,8 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, Database, UndoError
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops.backups.compaction import compact
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.backups.writer import back_up

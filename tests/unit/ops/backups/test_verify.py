@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive, blob_name
+from raftstorage.client.backup.manifest import blob_name
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from raftstorage.client import Database
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.admin import list_subscriptions

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.segment import PackEvent, TransactionHeader
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.compaction import compact

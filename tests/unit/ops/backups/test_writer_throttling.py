@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.writer import THROTTLE_FACTOR, back_up
 from raftstorage.proto import storage_pb2 as pb

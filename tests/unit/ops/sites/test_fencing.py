@@ -7,8 +7,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import (
     SiteRoleRefused,

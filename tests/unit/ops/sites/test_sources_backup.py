@@ -11,8 +11,8 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage, Database
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import Archive
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role

@@ -14,8 +14,9 @@ import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ClusterError
+from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.manifest import FUTURE_TOLERANCE_SECONDS, Archive, NoSuchMoment, blob_name
+from raftstorage.client.backup.manifest import NoSuchMoment, blob_name
 from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.client.storage.history.transaction_reader import TransactionReader

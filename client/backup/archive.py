@@ -1,0 +1,525 @@
+"""`Archive`, which reads and updates a backup through its manifests."""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import logging
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from itertools import groupby
+from operator import itemgetter
+from typing import TypeVar
+
+from raftstorage.proto.periods import AmbiguousTime, Periods, WrongPeriod, merge_periods, time_to_tid
+from raftstorage.proto.tids import (
+    MAX_CLOCK_SKEW_SECONDS,
+    Z64,
+    format_tid_time,
+    is_tid,
+    next_tid,
+    parse_point_in_time,
+    timestamp_tid,
+    to_utc,
+)
+from raftstorage.proto.tier import OWNER_PREFIX
+
+from .keys import get_key
+from .manifest import (
+    BLOBS,
+    MANIFEST,
+    MAX_MANIFEST_NUMBER,
+    SEGMENTS,
+    CorruptManifest,
+    Manifest,
+    NoSuchMoment,
+    SegmentInfo,
+    blob_name,
+    encode_manifest,
+    format_point,
+    gap_message,
+    manifest_name,
+    read_manifest,
+)
+from .segment import BlockCache, Segment, SegmentWriter, TransactionHeader, require_zstd
+from .stores import (
+    DAMAGE_ERRORS,
+    Archived,
+    BackupError,
+    Corrupt,
+    Exists,
+    File,
+    Missing,
+    Store,
+    Unavailable,
+    naming_file,
+)
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+#: While the database is idle, a new manifest is published at this interval to record that the backup is current.
+IDLE_PUBLISH_INTERVAL_SECONDS = 60.0
+#: A requested time at most this far past the end of the backup is treated as "now". This allows for clock skew.
+FUTURE_TOLERANCE_SECONDS = IDLE_PUBLISH_INTERVAL_SECONDS + MAX_CLOCK_SKEW_SECONDS
+#: A manifest that was read longer ago than this is reloaded, because another process may have written since.
+MANIFEST_REFRESH_SECONDS = 60.0
+_MANIFEST = re.compile(rf"{MANIFEST}(\d{{12}})\.json")
+_TIME_ZONE_HINT = "Times are in UTC unless they include a time zone"
+#: Lowercase names of entries that operating systems create. A location with only these and hidden files counts as
+#: empty.
+_SYSTEM_ENTRIES = {
+    "lost+found", "system volume information", "$recycle.bin", "#recycle", "#snapshot", "@eadir", "thumbs.db",
+    "desktop.ini",
+}  # fmt: skip
+
+
+class NotEmpty(BackupError, ValueError):
+    """A new backup cannot be started in a location that contains other files."""
+
+
+class Archive:
+    """A backup in a `Store`, with its current manifest and a cache of decompressed blocks for readers.
+
+    With `skip_corrupt`, corrupt manifests are skipped and the latest intact manifest is used. This is safe for a
+    backup run, which saves the later transactions again, but a restore would silently get an older state.
+    """
+
+    def __init__(self, store: Store, *, skip_corrupt: bool = False) -> None:
+        require_zstd(store.name)
+        self.store = store
+        self._skip_corrupt = skip_corrupt
+        self.cache = BlockCache()
+        self._segments: dict[str, Segment] = {}
+        self.manifest = Manifest(secrets.token_hex(16))
+        self.manifest = self.read_latest_manifest() or self.manifest
+        if self.manifest.number > 1 and not self.exists:
+            self._check_previous_manifest()
+
+    def _check_previous_manifest(self) -> None:
+        """Raise BackupError if the previous manifest belongs to another backup.
+
+        A manifest from another backup normally lists segments that are missing here, but an empty one lists none.
+        """
+        older = (file.name for number, file in self.list_manifests() if number < self.manifest.number)
+        with suppress(Missing, Archived, CorruptManifest):
+            if (name := next(older, "")) and read_manifest(name, self.store).backup != self.manifest.backup:
+                raise BackupError(
+                    f"cannot use {self.store.name}: {manifest_name(self.manifest.number)} and {name} are "
+                    "manifests of two different backups. Move the other backup's files out of this location"
+                )
+
+    @property
+    def exists(self) -> bool:
+        """Whether the backup has any segments."""
+        return bool(self.manifest.parts)
+
+    @property
+    def is_initial_run_pending(self) -> bool:
+        """Whether the first run is in progress or was interrupted, so that nothing can be restored yet.
+
+        For a packed database, the first restorable point is the time of the pack.
+        """
+        return not self.manifest.checked and self.manifest.latest_restorable(self.manifest.last) == Z64
+
+    def read_latest_manifest(self) -> Manifest | None:
+        self._loaded_at = time.time()
+        corrupt: tuple[int, CorruptManifest] | None = None  # the latest corrupt manifest
+        for number, file in self.list_manifests():
+            try:
+                found = read_manifest(file.name, self.store)
+            except Missing:  # deleted since the listing, so newer manifests exist
+                if corrupt is None:
+                    raise Unavailable(
+                        f"cannot read {self.store.name}/{file.name}: it was deleted after it was listed. Try again"
+                    ) from None
+                continue
+            except CorruptManifest as error:
+                if not self._skip_corrupt:
+                    raise
+                corrupt = corrupt or (number, error)
+                continue
+            return found if corrupt is None else self._replace_corrupt(corrupt[0], found)
+        if corrupt is not None:
+            raise corrupt[1]
+        return None
+
+    def _replace_corrupt(self, number: int, intact: Manifest) -> Manifest:
+        """Return the manifest to use instead of the corrupt manifest `number`, given the latest intact one."""
+        if (self.manifest.backup, self.manifest.number) == (intact.backup, number):
+            return self.manifest
+        log.warning(
+            "warning: %s/%s is corrupt. The run continues from %s, and saves the later transactions again. Check "
+            "the result with `raftstorage backup list` and `raftstorage backup verify`",
+            self.store.name,
+            manifest_name(number),
+            manifest_name(intact.number),
+        )
+        # Clearing the times makes even a run that finds no new transactions publish a manifest.
+        return replace(intact, number=number, checked=0.0, database_time=0.0)
+
+    def list_manifests(self) -> Iterator[tuple[int, File]]:
+        """Yield the number and file of each manifest, newest first."""
+        for file in self.store.files(MANIFEST):
+            if found := _MANIFEST.fullmatch(file.name):
+                yield MAX_MANIFEST_NUMBER - int(found[1]), file
+
+    def refresh(self) -> None:
+        """Reload the manifest if another process may have changed it.
+
+        Raises BackupError if the backup has disappeared, or has been replaced by another backup or an older copy.
+        """
+        if self.manifest.number and (
+            self.store.can_be_unmounted or time.time() - self._loaded_at >= MANIFEST_REFRESH_SECONDS
+        ):
+            self.reload()
+
+    def reload(self) -> None:
+        """Reload the manifest, however recently it was read. Raises the same errors as `refresh`."""
+        self._adopt(self._require_latest_manifest())
+
+    def _require_latest_manifest(self) -> Manifest:
+        """Read the latest manifest. Raises Unavailable if the backup is gone, as after a disk is unmounted."""
+        latest = self.read_latest_manifest()
+        if latest is None:
+            raise Unavailable(
+                f"{self.store.name}: the backup has disappeared from this location. Mount its disk or "
+                "put it back. To start a new backup, run the command again"
+            )
+        if latest.number < self.manifest.number:
+            raise BackupError(f"{self.store.name}: the backup has been replaced by an older copy of itself")
+        return latest
+
+    def _adopt(self, latest: Manifest) -> None:
+        if self.manifest.number and latest.backup != self.manifest.backup:
+            raise BackupError(
+                f"{self.store.name}: another backup was started in this location. Use an empty location"
+            )
+        self.manifest = latest
+        known = {part.name for part in latest.parts}
+        self._segments = {name: each for name, each in self._segments.items() if name in known}
+
+    def publish(self, change: Callable[[Manifest], Manifest | None]) -> None:
+        """Apply `change` to the latest manifest, and publish the result as the next manifest.
+
+        If another run publishes first, `change` is called again. If it returns None, nothing is published.
+        """
+        while True:
+            # A free number does not prove that the manifest is current: a cleanup may have deleted its successor,
+            # or another disk may be mounted now.
+            self.refresh()
+            new = change(self.manifest)
+            if new is None:
+                return
+            new = replace(new, number=self.manifest.number + 1)
+            for part in set(new.parts).difference(self.manifest.parts):
+                if self.store.stat(part.name) is None:
+                    raise Missing(
+                        f"{self.store.name}/{part.name} was deleted before a manifest listed it. Check "
+                        "the clocks of the store and of the machines that write this backup, then run "
+                        "the command again"
+                    )
+            if try_create(self.store, new.file_name, encode_manifest(new)):
+                self._adopt(new)
+                return
+            if (latest := self.read_latest_manifest()) is not None:
+                self._adopt(latest)
+
+    def read_despite_merges(self, point: bytes, read: Callable[[], T]) -> T:
+        """Call `read`, which uses the segments that restore `point`, and again if those were replaced meanwhile.
+
+        A running backup deletes segments some hours after it has merged or pruned them.
+        """
+        while True:
+            chain = self.manifest.base_chain(min(point, self.manifest.last))
+            try:
+                return read()
+            except DAMAGE_ERRORS:
+                if not self.was_replaced(chain, point):
+                    raise
+
+    def was_replaced(self, chain: Sequence[SegmentInfo], point: bytes) -> bool:
+        """Reload the manifest, and return whether other segments than `chain` now restore `point`."""
+        self.reload()
+        return self.manifest.base_chain(min(point, self.manifest.last)) != chain
+
+    def write(
+        self, begin: bytes, fill: Callable[[SegmentWriter], tuple[bytes, bytes]], size_hint: int = 0
+    ) -> SegmentInfo:
+        """Write a segment of the transactions after the tid `begin`, without publishing it.
+
+        `fill` writes the contents, and returns the segment's `last` and `whole_from`.
+        """
+        name = f"{SEGMENTS}{begin.hex()}-{secrets.token_hex(4)}.zst"
+        with self.store.open_writer(name, size_hint) as file:
+            writer = SegmentWriter(file.write)
+            last, whole_from = fill(writer)
+            about = {"backup": self.manifest.backup, "name": name, "after": begin.hex(), "last": last.hex()}
+            return SegmentInfo(name, begin, last, whole_from, *writer.close(about))
+
+    def segment(self, part: SegmentInfo) -> Segment:
+        found = self._segments.get(part.name)
+        if found is None:
+            found = Segment(self.store, part.name, part.size, part.sha256, self.cache)
+            directory = found.directory
+            if (directory.get("backup"), directory.get("name")) != (self.manifest.backup, part.name):
+                raise found.corruption_error(
+                    "it has the contents of another segment, or belongs to another backup"
+                )
+            self._segments[part.name] = found
+        return found
+
+    def last_transaction(self, point: bytes) -> bytes:
+        """Return the tid of the last transaction up to `point`, or Z64 if there is none.
+
+        Raises:
+            NoSuchMoment: `point` cannot be restored.
+        """
+        found = (
+            self.segment(part).last_transaction(point) for part in reversed(self.manifest.restore_chain(point))
+        )
+        return next((tid for tid in found if tid != Z64), Z64)
+
+    def next_transaction(self, tid: bytes, point: bytes) -> bytes:
+        """Return the first restorable transaction after `tid` and up to `point`, or Z64 if there is none."""
+        while tid < point:
+            parts = [part for part in self.manifest.parts if part.after <= tid < part.last]
+            part = min(parts, key=lambda part: (part.whole_from, part.size))
+            for item in self.segment(part).items(next_tid(tid), point):
+                if isinstance(item, TransactionHeader):
+                    return item.tid
+            tid = part.last
+        return Z64
+
+    def spans(self) -> list[tuple[bytes, bytes, bool]]:
+        """Return the restorable spans, oldest first, as (first tid, last tid, whether they differ).
+
+        Both tids belong to real transactions, and `resolve_point` accepts them and all tids between them.
+        """
+        found: list[tuple[bytes, bytes]] = []
+        for low, high in self.manifest.ranges():
+            last = self.last_transaction(high)
+            if last == Z64:  # the database did not exist yet
+                continue
+            first = last if last <= low else self.last_transaction(low)
+            if first == Z64:
+                first = self.next_transaction(low, high)
+            if found and first <= found[-1][1]:
+                first = found.pop()[0]
+            found.append((first, last))
+        return [(first, last, first < last) for first, last in found]
+
+    def exclude_corrupt_segments(self) -> list[str]:
+        """Drop unreadable segments and their dependents from the in-memory manifest, and return the errors.
+
+        This is meant for readers of the backup. It does not read the segments completely.
+        """
+        problems = {}
+        for part in self.manifest.parts:
+            try:
+                self.segment(part)
+            except Unavailable:
+                raise
+            except BackupError as error:
+                problems[part.name] = str(error)
+        while True:
+            self.manifest = self.manifest.without_segments(problems)
+            try:
+                self.spans()  # reads the first and last transaction of each span, which may fail too
+            except BackupError as error:
+                if isinstance(error, Unavailable) or not error.file or error.file in problems:
+                    raise
+                problems[error.file] = str(error)
+            else:
+                return list(problems.values())
+
+    def blobs(self) -> Iterator[tuple[bytes, int]]:
+        """Return the digest and size of each blob that the segments refer to, once each, sorted by digest."""
+        named = heapq.merge(*(self.segment(part).blobs() for part in self.manifest.parts if part.blobs))
+        return (next(same) for _, same in groupby(named, key=itemgetter(0)))
+
+    def blob_digest(self, sha256: bytes) -> bytes:
+        """Return the digest that identifies a blob in this backup: its SHA-256, keyed if the backup is encrypted.
+
+        Segments and file names must use the same digest, because a prune merges the two sorted lists.
+        """
+        key = get_key(self.store)
+        return sha256 if key is None else key.hide_digest(sha256)
+
+    def stream_blob(self, digest: bytes) -> Iterator[bytes]:
+        """Yield a blob in chunks. Raises BackupError, at the latest after the last chunk, if it is corrupt."""
+        name, total = blob_name(digest), hashlib.sha256()
+        with naming_file(name):
+            for data in self.store.stream(name):
+                total.update(data)
+                yield data
+            if self.blob_digest(total.digest()) != digest:
+                raise Corrupt(f"{self.store.name}/{name} is corrupt: its checksum does not match")
+
+    def require_usable_location(self) -> None:
+        """Check the location before the first run. Raises NotEmpty if it contains files but no manifest."""
+        if self.manifest.number:
+            return
+        others = sorted(
+            name for name in self.store.names() if not name.startswith(".") and name.lower() not in _SYSTEM_ENTRIES
+        )
+        # the location is empty, or another run has just started the backup
+        if not others or self.read_latest_manifest() is not None:
+            return
+        if any(name.startswith(OWNER_PREFIX) for name in others):
+            raise NotEmpty(
+                f"{self.store.name} is a cluster's blob store, which holds primary data: keep the backup in "
+                "another location, so that one failure cannot destroy both"
+            )
+        if set(others) <= {SEGMENTS.rstrip("/"), BLOBS.rstrip("/")}:
+            raise NotEmpty(
+                f"{self.store.name} has backup files but no manifest ({MANIFEST}*.json): put the "
+                "manifests back, or use a new directory"
+            )
+        raise NotEmpty(
+            f"{self.store.name} is not empty and is not a backup (it contains {others[0]}): use a new directory"
+        )
+
+    def resolve_point(self, at: str | bytes | datetime | None) -> bytes:
+        """Return the tid to restore for a requested point in time.
+
+        Args:
+            at: A tid, a datetime, or either as a string. A time without a zone is in UTC. None means the latest.
+
+        Raises:
+            NoSuchMoment: The point is before or after the backup, or a pack or prune has removed it, or it is a
+                time at which the tids were wrong.
+        """
+        last = self.manifest.last
+        if at is None:
+            if self.manifest.is_filling:
+                log.warning(
+                    "warning: an import or restore into the database had not finished when it was last backed "
+                    "up. %s has only the transactions that were copied until then",
+                    self.store.name,
+                )
+            return last
+        requested, is_tid = parse_point(at)
+        requested = requested if is_tid else self.resolve_time(requested)
+        tolerance = 0.0 if is_tid else FUTURE_TOLERANCE_SECONDS
+        known = max(last, timestamp_tid(self.manifest.complete_until + tolerance))
+        if requested > known:
+            latest = format_point(timestamp_tid(self.manifest.complete_until))
+            raise NoSuchMoment(
+                f"the backup is complete only up to {latest}, and cannot restore "
+                f"{format_point(requested)}{f' ({requested.hex()})' if is_tid else ''}: back the database up "
+                "again, or omit the time to get the latest "
+                f"state{'' if is_tid else f'. {_TIME_ZONE_HINT}'}"
+            )
+        if is_tid and requested > last:  # such as the tid of a transaction in another database
+            log.warning(
+                "the backup has no transaction %s: using its last transaction before that time, of %s",
+                requested.hex(),
+                format_tid_time(last),
+            )
+        if not is_tid and requested > timestamp_tid(self.manifest.complete_until):
+            log.warning(
+                "the backup ends before the requested time: using its last transaction, of %s. It does not have "
+                "commits made after %s",
+                format_tid_time(last),
+                format_point(timestamp_tid(self.manifest.complete_until)),
+            )
+        return self._resolve(min(requested, last))
+
+    def list_wrong_periods(self) -> Periods:
+        """Return the recorded periods, and those of the segments whose tids were ahead of the store's clock.
+
+        A database that was lost while its clock was ahead has recorded nothing. Nor has an older release.
+        """
+        recorded = self.manifest.wrong_periods
+        saved = {file.name: file.time for file in self.store.files(SEGMENTS)}
+        early = (
+            WrongPeriod(part.after, part.last)
+            for part in self.manifest.parts
+            if part.name in saved
+            and part.last > timestamp_tid(saved[part.name] + MAX_CLOCK_SKEW_SECONDS)
+            and not any(start < part.last <= end for start, end in recorded)
+        )
+        return merge_periods((*recorded, *early))
+
+    def resolve_time(self, requested: bytes) -> bytes:
+        """Apply `time_to_tid` to the backup. Raises NoSuchMoment if the time is in a period of wrong tids."""
+        last, periods = self.manifest.last, self.list_wrong_periods()
+        try:
+            return time_to_tid(
+                requested, last, periods, time.time(), find_next=lambda tid: self.next_transaction(tid, last)
+            )
+        except AmbiguousTime as error:
+            raise NoSuchMoment(str(error)) from None
+
+    def latest_state(self, point: bytes) -> bytes:
+        """Return the tid that identifies the latest restorable state at or before `point`, or Z64 if none.
+
+        The result can be later than `point`, because a restorable range can begin between two transactions, such
+        as at the time of a pack. The state after the earlier transaction is then stored under the range's first
+        tid, although `spans` reports the transaction's own tid.
+        """
+        low = next((low for low, high in self.manifest.ranges() if point <= high), Z64)
+        if low > point >= self.last_transaction(low) > Z64:
+            return low
+        return self.manifest.latest_restorable(point)
+
+    def _resolve(self, point: bytes) -> bytes:
+        """Return the tid under which the backup stores the state at exactly `point`."""
+        found = self.latest_state(point)
+        if found >= point and self.last_transaction(found) != Z64:
+            return found
+        spans = self.spans()
+        if not spans:
+            return point
+        later = next((first for first, _, _ in spans if first > point), spans[-1][1])
+        if point < spans[0][0]:
+            raise NoSuchMoment(
+                f"the backup begins later than {format_point(point)}: its earliest point in time is "
+                f"{format_point(later)} ({later.hex()}). {_TIME_ZONE_HINT}"
+            )
+        raise NoSuchMoment(gap_message(point, max(last for _, last, _ in spans if last <= point), later))
+
+    def replace_segments(
+        self, old: Manifest, removed: Sequence[SegmentInfo], new: Sequence[SegmentInfo], pruned: float = 0.0
+    ) -> Manifest | None:
+        """Return the manifest `old` with the segments `removed` replaced by `new`.
+
+        Returns None if another run has already replaced one of them. `pruned` is the time of the prune, if the
+        change is one.
+        """
+        names = {part.name for part in removed}
+        left = [part for part in old.parts if part.name not in names]
+        if len(left) + len(names) != len(old.parts):
+            return None
+        parts = sorted([*left, *new], key=lambda part: part.last)
+        return replace(old, parts=parts, pruned=pruned or old.pruned)
+
+
+def try_create(store: Store, name: str, data: bytes) -> bool:
+    """Create a manifest or cut. Returns False if another run has taken its name.
+
+    If the response to a successful request is lost, the retry finds the file. Only its contents show who wrote it.
+    """
+    try:
+        store.create(name, data)
+    except Exists:
+        with suppress(*DAMAGE_ERRORS):
+            return b"".join(store.stream(name)) == data
+        return False
+    return True
+
+
+def parse_point(at: str | bytes | datetime) -> tuple[bytes, bool]:
+    """Convert a tid or a time to a tid, and return whether the input was a tid. Raises ValueError if invalid."""
+    if isinstance(at, datetime):
+        return timestamp_tid(to_utc(at).timestamp()), False
+    if isinstance(at, str):
+        return parse_point_in_time(at), is_tid(at)
+    if len(at) != 8:
+        raise ValueError(f"invalid tid {at!r}: a tid must be 8 bytes long")
+    return at, True

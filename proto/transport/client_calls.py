@@ -1,0 +1,232 @@
+"""The client's side of the gRPC calls in `calls.py`: connecting, starting calls and reading their status."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+import ssl
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from typing import Any, NamedTuple
+
+import grpc
+import grpc.aio
+
+from . import dialing
+from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
+from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress
+from .http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
+
+#: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
+#: for each connection, so that renewed certificates are used.
+TlsConfig = tuple[Callable[[], ssl.SSLContext], str]
+#: The gRPC status for the HTTP/2 error code of a stream reset. Other codes map to INTERNAL.
+_RESET_STATUS = {
+    7: grpc.StatusCode.UNAVAILABLE,
+    8: grpc.StatusCode.CANCELLED,
+    11: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    12: grpc.StatusCode.PERMISSION_DENIED,
+}
+
+
+class Endpoint(NamedTuple):
+    """A node's resolved address, and the credentials to present to it. It can be reused for later calls."""
+
+    address: tuple[str, int]
+    authority: str
+    metadata: dict[str, str]
+    tls: TlsConfig | None
+
+    def headers(self, method: str) -> list[tuple[str, str]]:
+        """Return the request headers for a call of `method`."""
+        return [
+            (":method", "POST"),
+            (":scheme", "http" if self.tls is None else "https"),
+            (":path", method),
+            (":authority", self.authority),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+            *self.metadata.items(),
+        ]
+
+
+class ClientCall(Call):
+    """The client side of a call, with the same methods as a `grpc.aio` call."""
+
+    def __init__(
+        self, connection: Connection, endpoint: Endpoint, method: str, parse: Callable[[bytes], Any]
+    ) -> None:
+        super().__init__(connection, connection.http2.start_stream(endpoint.headers(method)), parse)
+        self.stream.call = self
+        connection.flush()
+        self.endpoint = endpoint
+        self._cancelled = False
+        self._status: CallStatus | None = None
+        self._remote_closed = connection.close_error is not None or self.stream.local_closed
+
+    def on_stream_event(self, kind: int, value: Any) -> None:
+        if self._status is not None:
+            pass
+        elif kind == STREAM_RESET:
+            code, reason = value
+            self._status = CallStatus(_RESET_STATUS.get(code, grpc.StatusCode.INTERNAL), reason)
+        elif kind == STREAM_ENDED or value.get(":status") != "200":
+            self._status = status_from_headers(value)
+        super().on_stream_event(kind, value)
+
+    #: Returns EOF if the node ended the call normally. Raises AioRpcError if the call failed or the connection was
+    #: lost.
+    read = Call.next_message
+
+    def _end_of_stream(self) -> Any:
+        self._raise_for_status()
+        return EOF
+
+    async def consume(self, consumer: Callable[[Any], object]) -> None:
+        """See `Call.consume`. Raises the same errors as `read`."""
+        await super().consume(consumer)
+        self._raise_for_status()
+
+    def write(self, message: Message) -> Awaitable[None]:
+        if self._remote_closed or self.connection.close_error is not None:
+            self._raise_for_status()
+            raise asyncio.InvalidStateError("the node has ended the stream")
+        return self.send(message.SerializeToString())
+
+    def done_writing(self) -> None:
+        self.connection.http2.end_stream(self.stream)
+        self.connection.flush()
+
+    def _raise_for_status(self) -> None:
+        """Raise the call's error, if it failed or was cancelled."""
+        if self._cancelled:
+            raise asyncio.CancelledError
+        status = self._status
+        if status is None:
+            reason = self.connection.close_error or "the node accepts no more calls on this connection"
+            status = CallStatus(grpc.StatusCode.UNAVAILABLE, f"the connection was lost: {reason}")
+        if status.code is not grpc.StatusCode.OK:
+            metadata = grpc.aio.Metadata(*status.metadata)
+            raise grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), metadata, status.details, None)
+
+    def cancel(self) -> bool:
+        self._cancelled = True
+        self.connection.http2.reset(self.stream)
+        self.connection.flush()
+        self.on_connection_lost()
+        return True
+
+    async def details(self) -> str:
+        return "" if self._status is None else self._status.details
+
+    async def code(self) -> grpc.StatusCode:
+        """Return the call's status code. It is valid once `read` has reported the end of the call."""
+        return grpc.StatusCode.UNAVAILABLE if self._status is None else self._status.code
+
+
+class Channel:
+    """A channel for gRPC's generated stubs, which runs all calls on one connection.
+
+    A call with a `timeout` raises AioRpcError after that many seconds.
+    """
+
+    def __init__(self, connection: Connection, endpoint: Endpoint) -> None:
+        self._connection = connection
+        self._endpoint = endpoint
+
+    def unary_unary(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
+        async def ask(request: Any, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - grpc.aio's name
+            answers = self._invoke(method, response_deserializer, request, timeout)
+            async with aclosing(answers):
+                async for response in answers:
+                    return response
+            raise grpc.aio.AioRpcError(
+                grpc.StatusCode.INTERNAL,
+                grpc.aio.Metadata(),
+                grpc.aio.Metadata(),
+                "the node sent no response",
+                None,
+            )
+
+        return ask
+
+    def unary_stream(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
+        def ask(request: Any, *, timeout: float | None = None) -> AsyncGenerator[Any, None]:
+            return self._invoke(method, response_deserializer, request, timeout)
+
+        return ask
+
+    def stream_stream(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
+        return lambda: ClientCall(self._connection, self._endpoint, method, response_deserializer)
+
+    async def _invoke(
+        self, method: str, parse: Callable[[bytes], Any], request: Message, timeout_seconds: float | None
+    ) -> AsyncGenerator[Any, None]:
+        call = ClientCall(self._connection, self._endpoint, method, parse)
+        until = None if timeout_seconds is None else asyncio.get_running_loop().time() + timeout_seconds
+        try:
+            async with asyncio.timeout_at(until):
+                await call.write(request)
+            call.done_writing()
+            while True:
+                # The timeout must not enclose the `yield`, because the caller's code runs there.
+                async with asyncio.timeout_at(until):
+                    response = await call.read()
+                if response is EOF:
+                    return
+                yield response
+        except TimeoutError:
+            code, none = grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(code, none, none, "the node did not respond in time", None) from None
+        finally:
+            call.cancel()
+
+
+async def connect(
+    candidates: Callable[[], Sequence[SocketAddress]], tls: TlsConfig | None, max_message_bytes: int
+) -> tuple[Connection, SocketAddress]:
+    """Connect to the first reachable (IP address, port), and return the connection and that address.
+
+    See `dial_first` for `candidates`. `max_message_bytes` limits the size of a response.
+
+    Raises OSError if no server is reachable or the handshake fails, and TlsError if the TLS files cannot be used.
+    """
+    if tls is not None:
+        tls[0]()  # report unusable files even if no server is reachable
+    failures: dict[SocketAddress, OSError] = {}
+    while (connected := await dialing.dial_first(candidates, failures)) is not None:
+        sock, address = connected
+        try:
+            return await start_connection(sock, tls, max_message_bytes), address
+        except OSError as error:  # includes TimeoutError
+            failures[address] = error
+    if not failures:
+        raise OSError(errno.EADDRNOTAVAIL, "no address to connect to")
+    # A failed TLS handshake says more about the cause than an address that is unreachable.
+    for failure in failures.values():
+        if isinstance(failure, ssl.SSLError):
+            raise failure
+    (host, port), failure = failures.popitem()
+    code = failure.errno or errno.ETIMEDOUT
+    raise ConnectionError(code, f"{host}:{port}: {os.strerror(code)}")
+
+
+async def start_connection(sock: socket.socket, tls: TlsConfig | None, max_message_bytes: int) -> Connection:
+    """Start TLS, if any, and HTTP/2 on a connected socket. Closes the socket, and raises OSError, on failure."""
+    loop = asyncio.get_running_loop()
+    create: Any = loop.create_unix_connection if sock.family == socket.AF_UNIX else loop.create_connection
+    try:
+        tls_options: dict[str, Any] = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
+        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            _, connection = await create(
+                lambda: Connection(Http2Connection(is_server=False, max_message_bytes=max_message_bytes)),
+                sock=sock,
+                **tls_options,
+            )
+    except BaseException:
+        sock.close()
+        raise
+    started: Connection = connection
+    return started
