@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Iterator
 
+from raftstorage.client.storage import errors as storage_errors
 from raftstorage.client.zodb.fallback import exceptions as fallbacks
 from transaction.interfaces import TransientError
 
 from .markdown import code, format_docstring, table
-from .python_api import PACKAGES, exported_objects, format_aliases, is_exception
+from .python_api import PACKAGES, exported_objects, is_exception
 
 INTRODUCTION = """\
 An error that is safe to retry is a subclass of `transaction.interfaces.TransientError`: nothing was committed, so
@@ -17,6 +19,10 @@ not retried automatically. Their cause usually has to be fixed first.
 
 **Never simply repeat a transaction after [`CommitOutcomeUnknown`](#commitoutcomeunknown).** It may have been
 committed."""
+HIERARCHY = """\
+A storage raises a subclass of each `ClusterError` that has the same name and also derives from an error of ZODB.
+The tree shows both layers as one. An `except` clause catches an error by any class above it, or by a class in the
+parentheses of the error or of a class above it."""
 #: Advice for the errors for which "is it a TransientError?" is not the complete answer.
 RETRY_ADVICE = {
     "ClusterError": "Depends on the subclass",
@@ -27,16 +33,42 @@ RETRY_ADVICE = {
 
 
 def render() -> list[str]:
-    rows, details = [], []
+    rows, details, errors = [], [], []
     for package in PACKAGES:
-        for name, (error, aliases) in exported_objects(package).items():
+        for name, (error, _) in exported_objects(package).items():
             if not is_exception(error):
                 continue
             # ZODB's classes are described by our fallbacks, so that the page does not depend on ZODB's version.
             docstring = getattr(fallbacks, name, error).__doc__
+            errors.append(getattr(fallbacks, name, error))
             retry = RETRY_ADVICE.get(name, "Yes" if issubclass(error, TransientError) else "No")
             rows.append((f"[`{name}`](#{name.lower()})", retry, inspect.cleandoc(docstring).partition("\n\n")[0]))
             bases = ", ".join(code(base.__name__) for base in getattr(fallbacks, name, error).__bases__)
             origin = f"Import from `{package.__name__}`. Subclass of {bases}."
-            details += [f"## {name}", origin, format_docstring(docstring), format_aliases(aliases)]
-    return ["# Exceptions", INTRODUCTION, table(("Exception", "Safe to retry", "Meaning"), rows), *details]
+            details += [f"## {name}", origin, format_docstring(docstring)]
+    summary = table(("Exception", "Safe to retry", "Meaning"), rows)
+    return ["# Exceptions", INTRODUCTION, summary, "## Hierarchy", HIERARCHY, _format_tree(errors), *details]
+
+
+def _format_tree(errors: list[type]) -> str:
+    """Draw each error below its first base, and name its other bases in both layers."""
+    # By name, because ZODB's classes and our fallbacks stand for each other.
+    shown = {each.__name__: each for error in errors for each in _lineage(error)}
+
+    def draw(error: type, prefix: str, indent: str) -> Iterator[str]:
+        raised = getattr(storage_errors, error.__name__, error)
+        bases = [*error.__bases__[1:], *(raised.__bases__[1:] if issubclass(raised, error) else ())]
+        others = dict.fromkeys(base.__name__ for base in bases if base.__name__ != error.__bases__[0].__name__)
+        yield prefix + error.__name__ + (f"  (also {', '.join(others)})" if others else "")
+        children = [each for _, each in sorted(shown.items()) if each.__bases__[0].__name__ == error.__name__]
+        for child in children:
+            is_last = child is children[-1]
+            yield from draw(
+                child, indent + ("└── " if is_last else "├── "), indent + ("    " if is_last else "│   ")
+            )
+
+    return "\n".join(["```text", *draw(Exception, "", ""), "```"])
+
+
+def _lineage(error: type) -> list[type]:
+    return [] if error is Exception else [error, *_lineage(error.__bases__[0])]

@@ -12,7 +12,7 @@ from raftstorage import client
 from raftstorage.client import collections
 from raftstorage.client.zodb.fallback.blob import Blob
 
-from .markdown import code, format_default, format_docstring
+from .markdown import code, format_default, format_docstring, table
 
 PACKAGES = (client, collections)
 #: Members that only RaftStorage's own modules, `persistent` and `transaction` call.
@@ -36,6 +36,7 @@ MAX_SIGNATURE_COLUMNS = 100
 INTRODUCTION = """\
 The classes and functions that applications use. Errors are listed under [Exceptions](exceptions.md). For an
 introduction, read [Objects and transactions](../guide/objects.md)."""
+FORMER_NAMES = "These names from earlier releases still work."
 
 
 def render() -> list[str]:
@@ -43,10 +44,19 @@ def render() -> list[str]:
     for package in PACKAGES:
         exported = {name: each for name, each in exported_objects(package).items() if not is_exception(each[0])}
         blocks += [f"## {package.__name__}", ", ".join(f"[`{name}`](#{name.lower()})" for name in exported)]
-        for name, (value, aliases) in exported.items():
+        for name, (value, _) in exported.items():
             # Describe our fallback instead of ZODB's Blob, so that the page does not depend on ZODB's version.
-            blocks += [f"### {name}", *_describe(name, Blob if name == "Blob" else value, aliases)]
-    return blocks
+            blocks += [f"### {name}", *_describe(name, Blob if name == "Blob" else value)]
+    return [*blocks, "## Former names", FORMER_NAMES, table(("Former name", "Current name"), _list_aliases())]
+
+
+def _list_aliases() -> Iterator[tuple[str, str]]:
+    """Yield each alias of a documented class, function or member, with its current name."""
+    for package in PACKAGES:
+        for name, (value, aliases) in exported_objects(package).items():
+            yield from ((code(alias), code(name)) for alias in aliases)
+            for key, _, member_aliases in _documented_members(name, value) if isinstance(value, type) else ():
+                yield from ((code(f"{name}.{alias}"), code(f"{name}.{key}")) for alias in member_aliases)
 
 
 def is_exception(value: object) -> bool:
@@ -56,10 +66,6 @@ def is_exception(value: object) -> bool:
 def exported_objects(package: ModuleType) -> dict[str, tuple[Any, list[str]]]:
     """Return each exported object and its aliases, by the object's own name."""
     return _group_aliases({name: getattr(package, name) for name in package.__all__})
-
-
-def format_aliases(aliases: list[str]) -> str:
-    return f"Alias: {', '.join(map(code, aliases))}." if aliases else ""
 
 
 def _group_aliases(objects: Mapping[str, Any]) -> dict[str, tuple[Any, list[str]]]:
@@ -83,25 +89,31 @@ def _is_ours(value: object) -> bool:
     return (getattr(value, "__module__", None) or "").startswith("raftstorage.")
 
 
-def _describe(name: str, value: Any, aliases: list[str]) -> Iterator[str]:
+def _describe(name: str, value: Any) -> Iterator[str]:
     if not isinstance(value, type):
-        yield from (_format_signature(name, value), format_docstring(value.__doc__), format_aliases(aliases))
+        yield from (_format_signature(name, value), format_docstring(value.__doc__))
         return
     if _is_ours(value.__init__):
         yield _format_signature(name, value.__init__)
     elif issubclass(value, tuple):
         yield f"A named tuple with the fields {', '.join(map(code, value._fields))}."
-    yield from (format_docstring(value.__doc__), format_aliases(aliases))
-    members = {key: each for base in reversed(value.__mro__) if _is_ours(base) for key, each in vars(base).items()}
+    yield format_docstring(value.__doc__)
+    for key, member, _ in _documented_members(name, value):
+        function = _unwrap(member)
+        yield f"#### {name}.{key}"
+        yield "Property." if isinstance(member, property | cached_property) else _format_signature(key, function)
+        yield format_docstring(function.__doc__)
+
+
+def _documented_members(name: str, cls: type) -> Iterator[tuple[str, Any, list[str]]]:
+    """Yield the name, the value and the aliases of each method and property that applications use."""
+    members = {key: each for base in reversed(cls.__mro__) if _is_ours(base) for key, each in vars(base).items()}
     public = {key: each for key, each in members.items() if not key.startswith("_")}
     internal = INTERNAL_MEMBERS.get(name, "").split()
-    for key, (member, member_aliases) in _group_aliases(public).items():
+    for key, (member, aliases) in _group_aliases(public).items():
         function = _unwrap(member)
         if key not in internal and inspect.isfunction(function) and _is_ours(function) and function.__doc__:
-            is_property = isinstance(member, property | cached_property)
-            yield f"#### {name}.{key}"
-            yield "Property." if is_property else _format_signature(key, function)
-            yield from (format_docstring(function.__doc__), format_aliases(member_aliases))
+            yield key, member, aliases
 
 
 def _format_signature(name: str, function: Any) -> str:
