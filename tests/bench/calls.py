@@ -24,13 +24,13 @@ from tests.bench.program import ROOT, Program
 
 #: The maximum number of calls per operation in each process, with uvloop.
 BUDGETS = {
-    "client, commit": 250,
-    "leader, commit": 500,
-    "follower, commit": 200,
-    "client, load": 90,
-    "node, load": 60,
-    "embedded, commit": 300,
-    "embedded, load": 70,
+    "client, commit": 230,
+    "leader, commit": 380,
+    "follower, commit": 160,
+    "client, load": 45,
+    "node, load": 30,
+    "embedded, commit": 275,
+    "embedded, load": 25,
 }
 #: A long tick interval, so that few ticks fall into a measurement.
 TICKS = {"tick_ms": 500, "election_ticks": 3}
