@@ -15,7 +15,8 @@ from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, ServerCall
 from raftstorage.node.service.batches import Batch, parse_batch
 from raftstorage.node.service.database_names import RequestedName, Selection, select_database
 from raftstorage.node.service.rollback_detection import HANDSHAKE_WAIT_SECONDS
-from raftstorage.node.service.storage import Context, StorageService
+from raftstorage.node.service.session_stream import Context
+from raftstorage.node.service.storage import StorageService
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto import storage_pb2_grpc
 from raftstorage.proto.databases import is_default_name

@@ -1,8 +1,8 @@
 """The storage service of one database: accepts client sessions, dispatches their requests and sends invalidations.
 
-`StorageService` connects the other modules of this package to the driver. A request goes from `_serve` through
-`_dispatch` to the handler that `requests.REQUESTS` names for it. `router.py` passes each stream to the service of
-its database.
+`StorageService` connects the other modules of this package to the driver. A request goes from `session_stream.py`
+through `_dispatch` to the handler that `requests.REQUESTS` names for it. `router.py` passes each stream to the
+service of its database.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
-from google.protobuf.message import DecodeError
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.diagnostics.backups import lacks_backup
@@ -35,8 +34,8 @@ from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.node.replica.budgets import Share
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, ServerCall, wait_for_writer
-from raftstorage.node.service.batches import Batch, OversizedRequest
+from raftstorage.node.rpc.server import WRITE_TIMEOUT_SECONDS, ServerCall
+from raftstorage.node.service.batches import Batch
 from raftstorage.node.service.clients import ClientInspector, record_client_info
 from raftstorage.node.service.database_names import RequestedName, Selection
 from raftstorage.node.service.direct import DirectStreamServer
@@ -57,9 +56,10 @@ from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, bui
 from raftstorage.node.service.responses import Responder, read_only
 from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState, find_epoch
 from raftstorage.node.service.session import ClientSession, now
+from raftstorage.node.service.session_stream import Context, read_requests, supervise_session
 from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
 from raftstorage.node.service.tier import TierHandlers
-from raftstorage.node.service.validation import MAX_BATCH, SessionLimits, batch_size_limit, check_hello, invalid
+from raftstorage.node.service.validation import SessionLimits, batch_size_limit, check_hello, invalid
 from raftstorage.node.service.writes.admission import AdmissionControl
 from raftstorage.node.service.writes.fields import clean_fields
 from raftstorage.node.service.writes.handlers import (
@@ -85,16 +85,11 @@ __all__ = ["SessionLimits", "StorageService"]
 
 log = logging.getLogger(__name__)
 
-Context: TypeAlias = "grpc.aio.ServicerContext[pb.RequestBatch, pb.EventBatch]"
-
 #: Maximum transactions per event while a client catches up on missed invalidations.
 CATCH_UP_PAGE = 1000
 #: Requests sent by clients that are waiting for a pack. They do not count as client activity.
 PACK_REQUESTS = ("pack", "pack_progress")
-#: A session yields to the event loop after this many consecutive requests, or after this many seconds.
-MAX_REQUESTS_PER_SLICE, SLICE_SECONDS = 64, 0.005
 STATUS = {code.value[0]: code for code in grpc.StatusCode}
-_NO_REQUEST = pb.Request()
 
 
 def _disk_full_event() -> pb.Event:
@@ -514,31 +509,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         self._add_session(session)
         reader = asyncio.create_task(self._read(session, batches, received))
         writer = asyncio.create_task(self._send(session, context))
-        handshake_timer = asyncio.get_running_loop().call_later(HELLO_TIMEOUT_SECONDS, session.require_handshake)
-        try:
-            try:
-                ends: list[asyncio.Future[Any]] = [reader, writer, session.ended]
-                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            finally:  # release the session's locks before its client learns that the session has ended
-                handshake_timer.cancel()
-                reader.cancel()
-                self._remove_session(session)
-            await wait_for_writer(writer)
-        finally:
-            writer.cancel()
-            results = await asyncio.gather(reader, writer, return_exceptions=True)
-        for error in results:
-            # A broken stream (a cancellation or a failed write) is the client's problem and is not logged.
-            if isinstance(error, DecodeError):
-                session.end(
-                    grpc.StatusCode.INVALID_ARGUMENT, "the client sent a message that is not a RequestBatch"
-                )
-            elif isinstance(error, Exception) and not isinstance(error, grpc.RpcError | grpc.aio.UsageError):
-                log.warning("a session ended with an unexpected error", exc_info=error)
-                session.end(grpc.StatusCode.INTERNAL, "internal error in this session; see the node's log")
-        if session.ended.done():
-            code, message = session.ended.result()
-            await context.abort(code, message)
+        await supervise_session(session, context, reader, writer, self._remove_session)
 
     def _on_handler_done(self, handler: asyncio.Task[None]) -> None:
         self._handlers.discard(handler)
@@ -586,41 +557,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
 
     async def _read(self, session: ClientSession, batches: AsyncIterator[Batch], received: list[Batch]) -> None:
         with self._engine_errors_are_fatal():
-            await self._serve(session, batches, received)
-
-    async def _serve(self, session: ClientSession, batches: AsyncIterator[Batch], received: list[Batch]) -> None:
-        handled = 0
-        while (batch := received.pop() if received else await anext(batches, None)) is not None:
-            begin = self._work_clock()
-            if len(batch.requests) > MAX_BATCH:
-                session.end(grpc.StatusCode.INVALID_ARGUMENT, f"a batch may contain at most {MAX_BATCH} requests")
-                return
-            for request in batch.requests:
-                if type(request) is OversizedRequest:
-                    await self._reject_oversized(session, request)
-                    continue
-                if session.handshake_done:
-                    long_read = self._handle(session, request)
-                    if long_read is not None:
-                        await long_read
-                elif not await self._handshake(session, request):
-                    return
-                session.handshake_done = True
-                handled += 1
-                long = self._work_clock() - begin > SLICE_SECONDS
-                if long or handled % MAX_REQUESTS_PER_SLICE == 0 or request.HasField("part"):
-                    await asyncio.sleep(0)
-                    begin = self._work_clock()
-                if not session.has_capacity():
-                    await session.wait_for_capacity()
-            batch, request = None, _NO_REQUEST  # an idle session must not keep its last batch in memory
-
-    async def _reject_oversized(self, session: ClientSession, request: OversizedRequest) -> None:
-        self._metrics.refused["invalid"] += 1
-        session.put(pb.Event(id=request.id, failure=request.failure))
-        if not session.handshake_done:
-            await session.drain()
-            session.end(grpc.StatusCode.INVALID_ARGUMENT, request.failure.message)
+            await read_requests(
+                session, batches, received, self._handshake, self._handle, self._work_clock, self._metrics
+            )
 
     async def _handshake(self, session: ClientSession, request: pb.Request) -> bool:
         """Respond to the Hello and send the invalidations that the client missed.

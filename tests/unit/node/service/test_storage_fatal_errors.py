@@ -86,7 +86,7 @@ def test_corruption_found_when_a_waiting_vote_is_retried_is_fatal(disconnects: b
 
 @run
 async def test_a_stream_without_a_hello_is_closed() -> None:
-    with mock.patch("raftstorage.node.service.storage.HELLO_TIMEOUT_SECONDS", 1.0):
+    with mock.patch("raftstorage.node.service.session_stream.HELLO_TIMEOUT_SECONDS", 1.0):
         async with world() as env:
             connected, silent = env.connect(), env.connect()
             await connected.hello()
