@@ -31,7 +31,7 @@ from raftstorage.node.membership.join import LearnerPromotion
 from raftstorage.node.monitoring.activity import ActivityRecorder
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
-from raftstorage.node.monitoring.tracing import TracedObserver, TracedTransport, Tracing
+from raftstorage.node.monitoring.tracing import TracedLogWriter, TracedObserver, TracedTransport, Tracing
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.peers.clock import ClusterClock
@@ -205,7 +205,7 @@ class Node:
             tick_seconds=options.tick_ms / 1000,
             fatal=self._fail,
             observer=self.metrics if tracing is None else TracedObserver(self.metrics, tracing),
-            writer=LogWriter if tracing is None else tracing.create_writer,
+            writer=LogWriter if tracing is None else partial(TracedLogWriter, tracing),
         )
         if tracing is not None:
             tracing.register_callbacks(driver)

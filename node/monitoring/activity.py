@@ -98,9 +98,7 @@ class ActivityRecorder:
         self._pack = self._pack_state()
 
     async def run(self) -> None:
-        """Sample once per second until cancelled. An error is logged and ends sampling, as no data depends on
-        it.
-        """
+        """Sample once per second until cancelled. An error only ends the sampling, as no data depends on it."""
         while True:
             await asyncio.sleep(max(0.0, self._last_sample + 1 - self._clock()))
             try:
@@ -110,9 +108,7 @@ class ActivityRecorder:
                 return
 
     def record_earlier_starts(self, times: Sequence[float], number: int) -> None:
-        """Add events for this node's earlier starts. `times` is oldest first, and `number` is the current start's
-        number.
-        """
+        """Add events for this node's earlier starts. `times` is oldest first. `number` is the current start's."""
         for before, at in enumerate(reversed(times), 1):
             text = f"node {self._driver.node_id} started"
             self._events.appendleft(pb.Happening(at=at, kind="start", text=text, number=number - before))

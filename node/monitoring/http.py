@@ -124,18 +124,16 @@ def _create_ssl_context(tls: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-class _DualStackServer(_Server):
-    """A server that accepts IPv4 and IPv6 connections on one socket."""
-
+class _IPv6Server(_Server):
     address_family = socket.AF_INET6
+
+
+class _DualStackServer(_IPv6Server):
+    """A server that accepts IPv4 and IPv6 connections on one socket."""
 
     def server_bind(self) -> None:
         self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         super().server_bind()
-
-
-class _IPv6Server(_Server):
-    address_family = socket.AF_INET6
 
 
 class _QuietHandler(WSGIRequestHandler):

@@ -49,30 +49,22 @@ _SLOW_BUCKETS = (0.1, 0.3, 1, 3, 10, 30, 100, 300, 1000, 3000, 10000)
 _COUNT_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 
 
-def register_counter(
-    name: str, help_text: str, registry: CollectorRegistry, label: str = ""
-) -> collections.Counter[str]:
-    """Register a counter metric, and return its counts keyed by the value of `label`.
+class _FastCounter(Collector):
+    """A counter whose `counts` are keyed by the value of `label`.
 
-    Increment it directly, as in `commits["committed"] += 1`. A counter without a label uses the key "".
+    Increment them directly, as in `commits["committed"] += 1`. A counter without a label uses the key "".
     """
-    counted: collections.Counter[str] = collections.Counter()
-    if not label:
-        counted[""] = 0
-    registry.register(_CounterCollector(name, help_text, label, counted))
-    return counted
 
-
-class _CounterCollector(Collector):
-    def __init__(self, name: str, help_text: str, label: str, counts: collections.Counter[str]) -> None:
+    def __init__(self, name: str, help_text: str, registry: CollectorRegistry, label: str) -> None:
         self._family = name, help_text
         self._label = label
-        self._counts = counts
+        self.counts: collections.Counter[str] = collections.Counter({} if label else {"": 0})
+        registry.register(self)
 
     def collect(self) -> Iterator[Metric]:
         family = CounterMetricFamily(*self._family, labels=[self._label] if self._label else [])
         # copy atomically: the event loop may add a label value
-        for value, count in dict.copy(self._counts).items():
+        for value, count in dict.copy(self.counts).items():
             family.add_metric([value] if self._label else [], count)
         yield family
 
@@ -164,162 +156,115 @@ class NodeMetrics:
         self.registry = registry = CollectorRegistry()
         self._process = ProcessCollector(registry=registry)
         self._certificate: TlsFiles | None = None
-        name = "raftstorage_node_"
-        self.sessions = Gauge(name + "sessions", "Number of connected clients", registry=registry)
-        clock = Gauge(
-            name + "time_seconds", "Current Unix time on this node, for detecting clock skew", registry=registry
-        )
-        clock.set_function(time.time)
-        self.clock_correction = Gauge(
-            name + "clock_correction_seconds",
+        prefix = "raftstorage_node_"
+
+        def gauge(name: str, help_text: str, *labels: str) -> Gauge:
+            return Gauge(prefix + name, help_text, labels, registry=registry)
+
+        def counter(name: str, help_text: str, *labels: str) -> Counter:
+            return Counter(prefix + name, help_text, labels, registry=registry)
+
+        def fast_counter(name: str, help_text: str, label: str = "") -> collections.Counter[str]:
+            return _FastCounter(prefix + name, help_text, registry, label).counts
+
+        def fast_histogram(name: str, help_text: str, bounds: Sequence[float], label: str = "") -> FastHistogram:
+            return FastHistogram(prefix + name, help_text, bounds, registry, label)
+
+        self.sessions = gauge("sessions", "Number of connected clients")
+        gauge("time_seconds", "Current Unix time on this node, for detecting clock skew").set_function(time.time)
+        self.clock_correction = gauge(
+            "clock_correction_seconds",
             "Seconds added to this node's clock because a majority of the voters overrules it",
-            registry=registry,
         )
-        self.clock_confirmed = Gauge(
-            name + "clock_confirmed", "1 if a majority of several voters agrees on the time", registry=registry
+        self.clock_confirmed = gauge("clock_confirmed", "1 if a majority of several voters agrees on the time")
+        self.clock_disputed = gauge("clock_disputed", "1 if the voters' clocks disagree and no majority decides")
+        self.loads = fast_counter("loads", "Load requests handled, by result", "result")
+        self.votes = fast_counter("votes", "Commit vote requests handled, by result", "result")
+        self.conflicts = fast_counter(
+            "conflicts", "Conflicting objects reported to clients, by kind of conflict", "kind"
         )
-        self.clock_disputed = Gauge(
-            name + "clock_disputed", "1 if the voters' clocks disagree and no majority decides", registry=registry
-        )
-        self.loads = register_counter(name + "loads", "Load requests handled, by result", registry, "result")
-        self.votes = register_counter(
-            name + "votes", "Commit vote requests handled, by result", registry, "result"
-        )
-        self.conflicts = register_counter(
-            name + "conflicts", "Conflicting objects reported to clients, by kind of conflict", registry, "kind"
-        )
-        self.reservations = register_counter(
-            name + "reservations",
+        self.reservations = fast_counter(
+            "reservations",
             "Reservations that were granted, expired, timed out in the queue or were refused",
-            registry,
             "event",
         )
-        self.reservation_wait_seconds = FastHistogram(
-            name + "reservation_wait_seconds",
+        self.reservation_wait_seconds = fast_histogram(
+            "reservation_wait_seconds",
             "Time that retries and votes waited for earlier reservations",
             (*_FAST_BUCKETS, 10.0, 30.0),
-            registry,
         )
-        self.commits = register_counter(name + "commits", "Commit requests handled, by result", registry, "result")
-        self.expired = register_counter(
-            name + "expired_votes",
-            "Voted transactions whose lease expired before the client finished them",
-            registry,
+        self.commits = fast_counter("commits", "Commit requests handled, by result", "result")
+        self.expired = fast_counter(
+            "expired_votes", "Voted transactions whose lease expired before the client finished them"
         )
-        self.blob_bytes = register_counter(
-            name + "blob_bytes", "Blob bytes sent to or received from clients", registry, "direction"
-        )
-        self.refused = register_counter(
-            name + "refused", "Client requests that were rejected, by reason", registry, "reason"
-        )
-        self.call_seconds = FastHistogram(
-            name + "call_seconds",
+        self.blob_bytes = fast_counter("blob_bytes", "Blob bytes sent to or received from clients", "direction")
+        self.refused = fast_counter("refused", "Client requests that were rejected, by reason", "reason")
+        self.call_seconds = fast_histogram(
+            "call_seconds",
             "Time from receiving a client request to responding, by request type",
             _FAST_BUCKETS,
-            registry,
             "call",
         )
-        self.queue_items = Gauge(
-            name + "queue_items", "Number of items in the queue", ["queue"], registry=registry
+        self.queue_items = gauge("queue_items", "Number of items in the queue", "queue")
+        self.queue_bytes = gauge("queue_bytes", "Size of the items in the queue, in bytes", "queue")
+        self.queue_items_bound = gauge(
+            "queue_items_bound", "Maximum number of items that the queue may hold", "queue"
         )
-        self.queue_bytes = Gauge(
-            name + "queue_bytes", "Size of the items in the queue, in bytes", ["queue"], registry=registry
+        self.queue_bytes_bound = gauge(
+            "queue_bytes_bound", "Maximum number of bytes that the queue may hold", "queue"
         )
-        self.queue_items_bound = Gauge(
-            name + "queue_items_bound",
-            "Maximum number of items that the queue may hold",
-            ["queue"],
-            registry=registry,
+        self.disk_free = gauge("disk_free_bytes", "Free space on the data disk")
+        self.disk_size = gauge("disk_size_bytes", "Total size of the data disk")
+        self.disk_reserve = gauge("disk_reserve_bytes", "Free disk space below which new writes are rejected")
+        self.disk_full = gauge(
+            "disk_full", "1 if free disk space is so low that this node, as leader, would reject new writes"
         )
-        self.queue_bytes_bound = Gauge(
-            name + "queue_bytes_bound",
-            "Maximum number of bytes that the queue may hold",
-            ["queue"],
-            registry=registry,
-        )
-        self.disk_free = Gauge(name + "disk_free_bytes", "Free space on the data disk", registry=registry)
-        self.disk_size = Gauge(name + "disk_size_bytes", "Total size of the data disk", registry=registry)
-        self.disk_reserve = Gauge(
-            name + "disk_reserve_bytes", "Free disk space below which new writes are rejected", registry=registry
-        )
-        self.disk_full = Gauge(
-            name + "disk_full",
-            "1 if free disk space is so low that this node, as leader, would reject new writes",
-            registry=registry,
-        )
-        self.database_bytes = Gauge(
-            name + "database_bytes", "Approximate size of the database on disk", registry=registry
-        )
-        self.log_bytes = Gauge(name + "log_bytes", "Size of the Raft log on disk", registry=registry)
-        self.objects = Gauge(name + "objects", "Approximate number of objects in the database", registry=registry)
+        self.database_bytes = gauge("database_bytes", "Approximate size of the database on disk")
+        self.log_bytes = gauge("log_bytes", "Size of the Raft log on disk")
+        self.objects = gauge("objects", "Approximate number of objects in the database")
         self.info = Info(
-            name.rstrip("_"), "Node id, cluster id and software version of this node", registry=registry
+            "raftstorage_node", "Node id, cluster id and software version of this node", registry=registry
         )
-        self.role = Gauge(
-            name + "role", "1 for the node's current Raft role, 0 for the other roles", ["role"], registry=registry
-        )
-        self.term = Gauge(name + "term", "Current Raft term", registry=registry)
-        self.leader = Gauge(
-            name + "leader_id", "Node id of the current leader, or 0 if no leader is known", registry=registry
-        )
-        self.voters = Gauge(name + "voters", "Number of voting members", registry=registry)
-        self.unplanned_starts = Gauge(
-            name + "unplanned_starts",
+        self.role = gauge("role", "1 for the node's current Raft role, 0 for the other roles", "role")
+        self.term = gauge("term", "Current Raft term")
+        self.leader = gauge("leader_id", "Node id of the current leader, or 0 if no leader is known")
+        self.voters = gauge("voters", "Number of voting members")
+        self.unplanned_starts = gauge(
+            "unplanned_starts",
             "Number of this node's starts within the last hour that did not follow a clean stop",
-            registry=registry,
         )
-        self.spare_voters = Gauge(
-            name + "spare_voters",
+        self.spare_voters = gauge(
+            "spare_voters",
             "Number of further voters that can fail without losing the quorum. Unreachable and stalled voters "
             "count as failed",
-            registry=registry,
         )
-        self.disk_stall = Gauge(
-            name + "disk_stall_seconds",
-            "Time for which a log write has been pending without any write completing",
-            registry=registry,
+        self.disk_stall = gauge(
+            "disk_stall_seconds", "Time for which a log write has been pending without any write completing"
         )
-        self.uncommitted_age = Gauge(
-            name + "uncommitted_age_seconds",
+        self.uncommitted_age = gauge(
+            "uncommitted_age_seconds",
             "Age of the oldest log entry that is not committed and applied yet, or 0 if there is none",
-            registry=registry,
         )
-        self.tick_age = Gauge(
-            name + "tick_age_seconds",
+        self.tick_age = gauge(
+            "tick_age_seconds",
             "Time since the event loop's last periodic tick, which grows while the loop is blocked",
-            registry=registry,
         )
         self.tick_age.set_function(lambda: time.monotonic() - self._last_tick)
         self._last_tick = time.monotonic()
-        self.role_changes = Counter(
-            name + "role_changes", "Changes of this node's Raft role, term or known leader", registry=registry
+        self.role_changes = counter("role_changes", "Changes of this node's Raft role, term or known leader")
+        self.last_index = gauge(
+            "last_index", "Index of the last Raft log entry, whether or not it is synced to disk"
         )
-        self.last_index = Gauge(
-            name + "last_index",
-            "Index of the last Raft log entry, whether or not it is synced to disk",
-            registry=registry,
+        self.commit_index = gauge("commit_index", "Index of the last committed Raft log entry")
+        self.applied_index = gauge("applied_index", "Index of the last applied Raft log entry")
+        self._sync_seconds = fast_histogram(
+            "wal_sync_seconds", "Time to write and sync one batch to the write-ahead log", _FAST_BUCKETS
         )
-        self.commit_index = Gauge(
-            name + "commit_index", "Index of the last committed Raft log entry", registry=registry
-        )
-        self.applied_index = Gauge(
-            name + "applied_index", "Index of the last applied Raft log entry", registry=registry
-        )
-        self._sync_seconds = FastHistogram(
-            name + "wal_sync_seconds",
-            "Time to write and sync one batch to the write-ahead log",
-            _FAST_BUCKETS,
-            registry,
-        )
-        self._sync_writes = FastHistogram(
-            name + "wal_batch_writes", "Number of log writes per sync", _COUNT_BUCKETS, registry
-        )
-        self._proposals = register_counter(name + "proposals", "Raft commands proposed by this node", registry)
-        self._applied = register_counter(
-            name + "applied_transactions", "Transactions applied by this node", registry
-        )
-        self._apply_seconds = FastHistogram(
-            name + "apply_seconds", "Time to apply one batch of committed log entries", _FAST_BUCKETS, registry
+        self._sync_writes = fast_histogram("wal_batch_writes", "Number of log writes per sync", _COUNT_BUCKETS)
+        self._proposals = fast_counter("proposals", "Raft commands proposed by this node")
+        self._applied = fast_counter("applied_transactions", "Transactions applied by this node")
+        self._apply_seconds = fast_histogram(
+            "apply_seconds", "Time to apply one batch of committed log entries", _FAST_BUCKETS
         )
         #: The latencies that `Status` reports for the last few seconds: each is a histogram and the label values
         #: to sum.
@@ -329,62 +274,38 @@ class NodeMetrics:
             SYNC: (self._sync_seconds, ("",)),
         }
         self.loop_lag_seconds = Histogram(
-            name + "loop_lag_seconds",
+            prefix + "loop_lag_seconds",
             "Delay of the event loop's periodic tick",
             buckets=_FAST_BUCKETS,
             registry=registry,
         )
-        self.loop_lag_max = Gauge(
-            name + "loop_lag_max_seconds",
-            "Longest event loop delay in the last one to two minutes",
-            registry=registry,
+        self.loop_lag_max = gauge(
+            "loop_lag_max_seconds", "Longest event loop delay in the last one to two minutes"
         )
         # The (sync, apply) durations of commits since the last tick. The next tick adds them to the metrics.
         self._committed: list[tuple[float, float]] = []
         self.committed = self._committed.append
-        self.loop_stalls = Counter(
-            name + "loop_stalls", "Event loop ticks that ran more than 50 ms late", registry=registry
-        )
+        self.loop_stalls = counter("loop_stalls", "Event loop ticks that ran more than 50 ms late")
         self._stalls = stalls or StallMonitor()
         self.loop_lag_max.set_function(self._stalls.max_lag)
-        self.peer_connected = Gauge(
-            name + "peer_connected",
-            "1 if the link to the peer is up and data arrives",
-            ["peer"],
-            registry=registry,
-        )
-        self.peer_replaced = Counter(
-            name + "peer_replaced", "Links to the peer closed because nothing arrived", ["peer"], registry=registry
-        )
-        self.peer_dropped = Counter(
-            name + "peer_dropped",
-            "Messages dropped because the peer's queue was full",
-            ["peer"],
-            registry=registry,
-        )
-        self.snapshot_bytes = Counter(
-            name + "snapshot_bytes", "Bytes of Raft snapshots sent or received", ["direction"], registry=registry
-        )
-        self.snapshots = Counter(
-            name + "snapshots", "Completed Raft snapshot operations, by type", ["event"], registry=registry
-        )
-        self.snapshot_failures = Counter(
-            name + "snapshot_failures", "Failed Raft snapshot operations, by type", ["event"], registry=registry
-        )
+        self.peer_connected = gauge("peer_connected", "1 if the link to the peer is up and data arrives", "peer")
+        self.peer_replaced = counter("peer_replaced", "Links to the peer closed because nothing arrived", "peer")
+        self.peer_dropped = counter("peer_dropped", "Messages dropped because the peer's queue was full", "peer")
+        self.snapshot_bytes = counter("snapshot_bytes", "Bytes of Raft snapshots sent or received", "direction")
+        self.snapshots = counter("snapshots", "Completed Raft snapshot operations, by type", "event")
+        self.snapshot_failures = counter("snapshot_failures", "Failed Raft snapshot operations, by type", "event")
         self.snapshot_seconds = Histogram(
-            name + "snapshot_seconds",
+            prefix + "snapshot_seconds",
             "Duration of Raft snapshot operations, by type",
             ["event"],
             buckets=_SLOW_BUCKETS,
             registry=registry,
         )
-        self.snapshot_fetch_done = Gauge(
-            name + "snapshot_fetch_done_bytes",
-            "Bytes received so far of the Raft snapshot being fetched",
-            registry=registry,
+        self.snapshot_fetch_done = gauge(
+            "snapshot_fetch_done_bytes", "Bytes received so far of the Raft snapshot being fetched"
         )
-        self.snapshot_fetch_total = Gauge(
-            name + "snapshot_fetch_total_bytes", "Total size of the Raft snapshot being fetched", registry=registry
+        self.snapshot_fetch_total = gauge(
+            "snapshot_fetch_total_bytes", "Total size of the Raft snapshot being fetched"
         )
         for direction in ("sent", "received"):
             self.snapshot_bytes.labels(direction)
@@ -393,12 +314,7 @@ class NodeMetrics:
         for event in ("make", "serve", "fetch", "install"):
             self.snapshot_failures.labels(event)
         self.follower_lag = {
-            what: Gauge(
-                f"{name}follower_lag_{what}",
-                f"Replication lag of the follower, in {what}",
-                ["peer"],
-                registry=registry,
-            )
+            what: gauge(f"follower_lag_{what}", f"Replication lag of the follower, in {what}", "peer")
             for what in ("entries", "transactions", "bytes", "seconds")
         }
         self._reported_followers: set[int] = set()  # node ids that currently have lag series
@@ -414,11 +330,7 @@ class NodeMetrics:
         `connected(node_id)` returns whether the stream to that peer is up.
         """
         self.info.info(
-            {
-                "node_id": str(identity.node_id),
-                "cluster_id": identity.cluster_id,
-                "version": VERSIONS.software,
-            }
+            {"node_id": str(identity.node_id), "cluster_id": identity.cluster_id, "version": VERSIONS.software}
         )
         self.term.set_function(lambda: driver.term)
         self.leader.set_function(lambda: driver.leader)
@@ -436,9 +348,7 @@ class NodeMetrics:
             self.role.labels(role.value).set_function(partial(_has_role, driver, role))
 
     def watch_queue(self, name: str, bound: Amount, measure: Callable[[], Amount]) -> None:
-        """Export a queue's size and limit. `measure` runs in the HTTP thread, so it should only read existing
-        counts.
-        """
+        """Export a queue's size and limit. `measure` runs in the HTTP thread, so it should only read counts."""
         self.queue_items.labels(name).set_function(lambda: measure().items)
         self.queue_bytes.labels(name).set_function(lambda: measure().bytes)
         self.queue_items_bound.labels(name).set(bound.items)
@@ -482,8 +392,7 @@ class NodeMetrics:
         """
         if self._certificate is not None:
             with suppress(OSError, ValueError):  # the files may be in the middle of a renewal
-                (begin, end), authority = earliest_expiry(self._certificate)
-                return Validity(begin=begin, end=end, authority=authority)
+                return earliest_expiry(self._certificate)
         return None
 
     def _certificate_timestamp(self, which: int) -> float:

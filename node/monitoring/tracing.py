@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, Message, Persist, RoleChange
-from raftstorage.node.replica.log_writer import LogWriter, Writer
+from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.extras import missing_extra_message
@@ -42,9 +42,7 @@ _ENDPOINT_VARIABLES = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP
 
 
 class _TracedEntry(NamedTuple):
-    """A traced log entry: the context of its commit's span on the leader, and its arrival time in Unix
-    nanoseconds.
-    """
+    """A traced log entry: the context of its commit's span on the leader, and its arrival in Unix nanoseconds."""
 
     traceparent: str
     context: Context
@@ -52,9 +50,7 @@ class _TracedEntry(NamedTuple):
 
 
 class Tracing:
-    """Tracks traced commits and records their spans. All methods except `on_synced` run on the node's event
-    loop.
-    """
+    """Tracks traced commits and records their spans. All methods except `on_synced` run on the event loop."""
 
     def __init__(self, tracer: Tracer, node_id: int) -> None:
         self._tracer = tracer
@@ -66,9 +62,7 @@ class Tracing:
     # ---- client requests -----------------------------------------------------------------------------
 
     def start_request_span(self, call: str, message: Any) -> Span | None:
-        """Start the span of a vote, finish or commit request. Returns None if the client is not tracing the
-        request.
-        """
+        """Start the span of a vote, finish or commit request. Returns None if the client is not tracing it."""
         from opentelemetry.trace import SpanKind
 
         context = from_traceparent(message.trace) if message.trace else None
@@ -152,14 +146,10 @@ class Tracing:
             f"raftstorage {name}", context, attributes=self._attributes, start_time=begin
         )
 
-    # ---- log writer ----------------------------------------------------------------------------------
 
-    def create_writer(self, *args: Any) -> Writer:
-        """Create a log writer that records sync spans. Takes the arguments of a `WriterFactory`."""
-        return _TracedLogWriter(self, *args)
+class TracedLogWriter(LogWriter):
+    """A log writer that records sync spans. `args` are those of a `WriterFactory`."""
 
-
-class _TracedLogWriter(LogWriter):
     def __init__(self, tracing: Tracing, *args: Any) -> None:
         super().__init__(*args)
         self._tracing = tracing
@@ -232,7 +222,7 @@ def start_tracing(environment: Mapping[str, str]) -> Callable[[], None]:
     """
     name = exporter_name(environment)
     if not name:
-        return _no_op
+        return lambda: None
     try:
         from opentelemetry import trace
         from opentelemetry.sdk.resources import SERVICE_NAME, Resource
@@ -251,7 +241,7 @@ def start_tracing(environment: Mapping[str, str]) -> Callable[[], None]:
         is_missing = isinstance(error, ImportError)
         advice = f"; {missing_extra_message('tracing', 'tracing')}" if is_missing else ""
         log.warning("tracing is disabled: cannot set up the exporter %s: %s%s", name, error, advice)
-        return _no_op
+        return lambda: None
     trace.set_tracer_provider(provider)
     log.info("tracing of commits is enabled", extra={"exporter": name})
 
@@ -261,7 +251,3 @@ def start_tracing(environment: Mapping[str, str]) -> Callable[[], None]:
         sending.join(FLUSH_TIMEOUT_SECONDS)
 
     return finish
-
-
-def _no_op() -> None:
-    """Do nothing: tracing is off, so there are no spans to flush."""

@@ -14,6 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstorage.proto.admin_pb2 import Validity
 from raftstorage.proto.transport.tls import (
     VALIDITY_ERRORS,
     TlsError,
@@ -106,30 +107,16 @@ def _read(path: Path) -> frozenset[CertificateId]:
     return frozenset(numbers)
 
 
-class Validity(NamedTuple):
-    """A certificate's validity period, as Unix timestamps."""
+def earliest_expiry(files: TlsFiles) -> Validity:
+    """Return the validity of the first to expire among the node's certificate, its intermediates and its CA.
 
-    not_before: float
-    not_after: float
-
-
-class Expiry(NamedTuple):
-    """The validity of a certificate in the node's chain. `is_ca` is False for the node's own certificate."""
-
-    validity: Validity
-    is_ca: bool
-
-
-def earliest_expiry(files: TlsFiles) -> Expiry:
-    """Return the first certificate to expire among the node's certificate, its intermediates and its CA.
-
-    Raises ValueError or OSError if the files cannot be read.
+    The result is cached, so do not modify it. Raises ValueError or OSError if the files cannot be read.
     """
     return _earliest_expiry(files, files.signature())
 
 
 @lru_cache(maxsize=1)
-def _earliest_expiry(files: TlsFiles, _state: object) -> Expiry:
+def _earliest_expiry(files: TlsFiles, _state: object) -> Validity:
     if files.certificate is None or files.key is None:
         raise ValueError("no certificate is configured")
     own, *others = _certificates(files.certificate.read_bytes())
@@ -138,9 +125,9 @@ def _earliest_expiry(files: TlsFiles, _state: object) -> Expiry:
         trusted = _certificates(files.ca.read_bytes())
         certificate, key = str(files.certificate), str(files.key)
         issuers = [each for each in trusted if verify_in_memory(each, certificate, key) in ("", *VALIDITY_ERRORS)]
-        others += sorted(issuers, key=lambda each: validity(each).not_after)[-1:]  # one valid CA is enough
-    found = [Expiry(validity(own), False), *(Expiry(validity(each), True) for each in others)]
-    return min(found, key=lambda each: each.validity.not_after)
+        others += sorted(issuers, key=lambda each: validity(each).end)[-1:]  # one valid CA is enough
+    found = [validity(own), *(validity(each, is_ca=True) for each in others)]
+    return min(found, key=lambda each: each.end)
 
 
 def _certificates(content: bytes) -> list[str]:
@@ -150,7 +137,7 @@ def _certificates(content: bytes) -> list[str]:
     return found
 
 
-def validity(chain: str) -> Validity:
+def validity(chain: str, *, is_ca: bool = False) -> Validity:
     """Return the validity of the first certificate in a PEM chain. Raises ValueError if there is none."""
     from cryptography import x509
 
@@ -158,4 +145,5 @@ def validity(chain: str) -> Validity:
         certificate = x509.load_pem_x509_certificate(chain.encode())
     except (ValueError, x509.InvalidVersion) as error:
         raise ValueError("no certificate") from error
-    return Validity(certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp())
+    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    return Validity(begin=begin.timestamp(), end=end.timestamp(), authority=is_ca)

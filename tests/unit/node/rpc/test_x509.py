@@ -29,11 +29,12 @@ def test_the_dates_match_those_from_cryptography(days: float) -> None:
     made = new_certificate(authority, "db1", ["peer"], ["db1"], days, now)
     chain = made.certificate + authority.certificate
     facts = parse_certificate(chain)
-    assert validity(chain.decode()) == (facts.begins.timestamp(), facts.ends.timestamp())
+    found = validity(chain.decode())
+    assert (found.begin, found.end) == (facts.begins.timestamp(), facts.ends.timestamp())
 
 
 def test_a_certificate_without_expiry_is_parsed() -> None:
-    assert validity(GUEST_CERTIFICATE.decode()).not_after > 1e11
+    assert validity(GUEST_CERTIFICATE.decode()).end > 1e11
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", EMPTY])
@@ -55,8 +56,8 @@ def test_the_expiry_of_the_issuing_ca_counts(tmp_path: Path) -> None:
     ):
         files = TlsFiles.from_directory(authority.issue(tmp_path / "node", "peer", ends=ends, trusts=trusts))
         found = earliest_expiry(files)
-        assert found.is_ca is of_authority
-        assert round((found.validity.not_after - time.time()) / days) == end
+        assert found.authority is of_authority
+        assert round((found.end - time.time()) / days) == end
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
