@@ -15,10 +15,9 @@ from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid
 
 from .backups import is_subscriber_overdue
-from .clocks import cluster_time
 from .finding import Finding
-from .status import NodeStatus, leader_of
-from .upkeep import describe_differences, find_upkeep_source, is_overdue
+from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply, leader_of
+from .upkeep import describe_differences, is_overdue
 
 #: The offloader is reported if its last complete pass is older than this.
 MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
@@ -57,8 +56,7 @@ def check_filling(database: pb.DatabaseStatus | pb.StatusReply, option: str) -> 
 
 def check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report a halted blob store, and an offloader that fails or does not run."""
-    leader = leader_of(statuses)
-    if leader is None or (reply := leader.reply) is None:
+    if (reply := find_leader_reply(statuses)) is None:
         return
     tier = reply.tier
     if tier.halted:
@@ -78,7 +76,7 @@ def check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report upkeep jobs that are overdue or failing, and options on which the nodes disagree."""
-    source = find_upkeep_source(statuses)
+    source = find_current_reply(statuses)
     for job in source.upkeep.state.jobs:
         advice = (
             f"remove the cause; the job is retried automatically. The leader logs its output as job={job.name}"
@@ -108,10 +106,8 @@ def check_site(
         return
     found = database.followed
     if found.untold:
-        site, how = (
-            found.site,
-            f"raftstorage follow fences that site once it responds, and so does raftstorage promote{option}",
-        )
+        site = found.site
+        how = f"raftstorage follow fences that site once it responds, and so does raftstorage promote{option}"
         if is_backup(site):
             site, how = f"the site of {site}", f"raftstorage promote{option} --site HOST:PORT fences that site"
         yield Finding(
@@ -152,12 +148,9 @@ def check_site(
 def check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) -> Iterator[Finding]:
     """Report subscribers, such as backups, that are missing, outdated, incomplete, or failed a test restore."""
     for each in subscribers:
-        name, word = (
-            (f"the subscriber {each.name!r}", shlex.quote(each.name))
-            if each.name.removeprefix(SITE_SUBSCRIBER_PREFIX)
-            else ("a subscriber", "SUBSCRIBER")
-        )
-        word += option
+        is_named = bool(each.name.removeprefix(SITE_SUBSCRIBER_PREFIX))
+        name = f"the subscriber {each.name!r}" if is_named else "a subscriber"
+        word = (shlex.quote(each.name) if is_named else "SUBSCRIBER") + option
         age = now - each.complete
         if each.missing:
             yield Finding(

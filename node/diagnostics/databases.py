@@ -10,8 +10,7 @@ from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import tid_to_seconds
 
 from .backups import is_usable_backup
-from .clocks import cluster_time
-from .status import NodeStatus, leader_of
+from .status import NodeStatus, cluster_time, find_current_reply, list_replies
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,13 +37,9 @@ class DatabaseSummary:
 
 def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]:
     """Return the databases in responses to StatusRequest(databases=True). Older nodes report none."""
-    replies = [status.reply for status in statuses if status.reply is not None]
-    if not replies:
-        return []
-    leader = leader_of(statuses)
-    source = (leader and leader.reply) or max(replies, key=lambda reply: reply.applied_index)
+    source = find_current_reply(statuses)
     clients: dict[str, int] = {}
-    for reply in replies:
+    for reply in list_replies(statuses):
         for each in reply.databases:
             clients[each.id] = max(clients.get(each.id, 0), each.clients)
     return [_summarize(each, clients[each.id], cluster_time(source)) for each in source.databases]

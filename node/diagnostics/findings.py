@@ -11,7 +11,6 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.util.text import format_count
 
-from .clocks import cluster_time, describe_leader_clock
 from .data_findings import check_databases, check_offloader, check_upkeep
 from .finding import Finding
 from .problems import split_problem
@@ -21,14 +20,16 @@ from .status import (
     SHORT_ID_LENGTH,
     NodeStatus,
     can_commit,
+    cluster_time,
     describe_client,
     describe_object,
+    find_leader_reply,
     find_stalled_nodes,
     group_by_cluster,
     group_by_timeline,
     has_quorum,
     is_voter,
-    leader_of,
+    list_replies,
 )
 
 #: A member is reported as lagging if it is behind by more than this many seconds or log entries.
@@ -94,9 +95,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
 
 
 def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Detect split brain: several databases with one cluster id, after a copy was recovered or bootstrapped
-    again.
-    """
+    """Report split brain: several databases with one cluster id, after a recovery or a second bootstrap."""
     found = group_by_timeline(statuses)
     for cluster in dict.fromkeys(cluster for cluster, _ in found):
         ours = {name: nodes for (of, name), nodes in found.items() if of == cluster}
@@ -134,9 +133,8 @@ def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    answered = [status for status in statuses if status.reply is not None]
-    leader = leader_of(statuses)
-    if not answered:
+    replies, leader = list_replies(statuses), find_leader_reply(statuses)
+    if not replies:
         advice = "check the network, and start any node that is down. To query other nodes, use --database"
         if denied := next((status for status in statuses if status.denied), None):
             advice = _tls_advice(denied, statuses)
@@ -152,8 +150,8 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         if all(DNS_ERROR in status.error for status in statuses):
             advice = "give the nodes' addresses with --database"
         yield Finding("no node responds", advice, grave=True)
-    elif leader is None and (known := _reported_leader_id(answered)):
-        if any(status.reply is not None and status.reply.node_id == known for status in statuses):
+    elif leader is None and (known := max(reply.leader_id for reply in replies)):
+        if any(reply.node_id == known for reply in replies):
             yield Finding(f"node {known} has stopped leading", "wait for the election to finish", grave=True)
         elif any(status.is_pending and status.node_id == known for status in statuses):
             pass  # `_check_nodes` reports the wait
@@ -163,7 +161,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 "check the connection from this machine. Applications may have the same problem",
                 grave=True,
             )
-    elif leader is None or leader.reply is None:
+    elif leader is None:
         yield Finding(
             "no leader, so nothing can be committed. Running nodes still serve reads",
             _quorum_advice(statuses),
@@ -171,7 +169,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
     elif not has_quorum(statuses):
         yield Finding(
-            f"node {leader.reply.node_id} is the leader, but has no quorum", _quorum_advice(statuses), grave=True
+            f"node {leader.node_id} is the leader, but has no quorum", _quorum_advice(statuses), grave=True
         )
     if (count := len(group_by_cluster(statuses))) > 1:
         yield Finding(f"the nodes belong to {count} clusters", "give the addresses of only one cluster")
@@ -180,7 +178,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
     """Return the advice for a cluster that has no quorum, although some nodes respond."""
     answered = [status for status in statuses if status.reply is not None]
-    replies = [status.reply for status in statuses if status.reply is not None]
+    replies = list_replies(statuses)
     voters = _count_voters(replies[0])
     needed, first = voters // 2 + 1, answered[0].name
     if stalled := ", ".join(map(str, sorted(find_stalled_nodes(statuses)))):
@@ -197,8 +195,7 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
 
 def _check_progress(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report a leader that does not complete writes."""
-    leader = leader_of(statuses)
-    if leader is None or (reply := leader.reply) is None:
+    if (reply := find_leader_reply(statuses)) is None:
         return
     if reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS:
         yield Finding(
@@ -261,9 +258,8 @@ def _report_problems(reply: pb.StatusReply, silent: Set[int]) -> Iterator[Findin
 
 def _list_peers(statuses: Sequence[NodeStatus]) -> list[pb.PeerStatus]:
     """Return the members as the leader sees them or, if no leader responded, as each node sees them."""
-    leader = leader_of(statuses)
-    sources = statuses if leader is None else [leader]
-    return [peer for status in sources if status.reply is not None for peer in status.reply.peers]
+    leader = find_leader_reply(statuses)
+    return [peer for reply in (list_replies(statuses) if leader is None else [leader]) for peer in reply.peers]
 
 
 def _is_same_node(status: NodeStatus, peer: pb.PeerStatus) -> bool:
@@ -280,17 +276,10 @@ def _is_down(status: NodeStatus, peer: pb.PeerStatus) -> bool:
     return _is_same_node(status, peer) and status.reply is None and not peer.connected and not has_other_cause
 
 
-def _reported_leader_id(statuses: Sequence[NodeStatus]) -> int:
-    """Return the leader id that the given nodes report, or 0 if they know no leader."""
-    return max((status.reply.leader_id for status in statuses if status.reply is not None), default=0)
-
-
 def _find_moved_nodes(answered: Sequence[NodeStatus]) -> set[int]:
-    """Return the ids of nodes that respond here, but that their peers cannot reach because they use another
-    address.
-    """
+    """Return the ids of nodes that respond here, but that their peers try to reach at another address."""
     here = {status.reply.node_id: status.address for status in answered if status.reply is not None}
-    peers = [peer for status in answered if status.reply is not None for peer in status.reply.peers]
+    peers = [peer for reply in list_replies(answered) for peer in reply.peers]
     return {
         peer.node_id
         for peer in peers
@@ -298,25 +287,21 @@ def _find_moved_nodes(answered: Sequence[NodeStatus]) -> set[int]:
     }
 
 
-def _count_connected_voters(reply: pb.StatusReply | None) -> int:
+def _count_connected_voters(reply: pb.StatusReply) -> int:
     """Count the voters that a node is connected to, including itself. Returns 0 for a learner."""
-    if reply is None or reply.role == "learner":
+    if reply.role == "learner":
         return 0
     return 1 + sum(peer.connected and is_voter(peer) for peer in reply.peers)
 
 
-def _count_voters(reply: pb.StatusReply | None) -> int:
-    if reply is None:
-        return 1
+def _count_voters(reply: pb.StatusReply) -> int:
     own = 0 if reply.role == "learner" else 1
     return own + sum(map(is_voter, reply.peers))
 
 
 def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report the problems with followers that the leader knows about."""
-    leader = leader_of(statuses)
-    reply = leader.reply if leader is not None else None
-    if reply is None:
+    if (reply := find_leader_reply(statuses)) is None:
         return
     stalled = find_stalled_nodes(statuses)
     voters = [peer for peer in reply.peers if is_voter(peer)]
@@ -364,7 +349,7 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) -> str:
     """Return the advice for a member that the leader cannot reach. Silence does not show that it is down."""
     own = [status for status in statuses if _is_same_node(status, peer)]
-    seen = [each for status in statuses if status.reply is not None for each in status.reply.peers]
+    seen = [each for reply in list_replies(statuses) for each in reply.peers]
     if any(status.reply is not None or status.denied or _is_waiting_to_join(status) for status in own):
         return "it is running, so check its log, and the network between it and the leader"
     has_exited = any(status.has_exited for status in own)
@@ -378,9 +363,7 @@ def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) ->
 
 
 def _check_removed_nodes(leader: pb.StatusReply, statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report running nodes that were removed while disconnected. A node that knows of its removal reports it
-    itself.
-    """
+    """Report running nodes that were removed while disconnected. A node that knows reports its own removal."""
     members = {leader.node_id} | {peer.node_id for peer in leader.peers}
     others = [
         n for (_, name), nodes in group_by_timeline(statuses).items() if name != leader.history for n in nodes
@@ -417,7 +400,7 @@ def _check_restarts(reply: pb.StatusReply) -> Iterator[Finding]:
 def _check_certificates(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report certificates that expire soon. Nodes with the same expiry, as from a shared CA, get one finding."""
     ending: dict[tuple[bool, str, bool], list[int]] = {}
-    for reply in (status.reply for status in statuses if status.reply is not None):
+    for reply in list_replies(statuses):
         found = reply.certificate
         left = found.end - reply.clock
         if found.end and left < min(
@@ -439,19 +422,18 @@ def _check_certificates(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report unreachable nodes, the problems that nodes report themselves, clock skew and mixed versions."""
-    peers, has_leader = _list_peers(statuses), leader_of(statuses) is not None
+    peers, leader = _list_peers(statuses), find_leader_reply(statuses)
     silent = {peer.node_id for peer in peers for s in statuses if s.reply is None and _is_same_node(s, peer)}
     for status in statuses:
         if status.reply is not None:
             yield from _check_restarts(status.reply)
             yield from _report_problems(status.reply, silent)
-        elif not (has_leader and any(_is_down(status, peer) for peer in peers)):  # see `_check_members`
+        elif leader is None or not any(_is_down(status, peer) for peer in peers):  # see `_check_members`
             yield _report_unreachable(status, statuses)
     clocks = sorted(
         (each.reply.clock, each.name) for each in statuses if each.reply is not None and each.reply.clock
     )
-    leader = leader_of(statuses)
-    effect = describe_leader_clock(leader.reply) if leader is not None and leader.reply is not None else ""
+    effect = "" if leader is None else _describe_leader_clock(leader)
     advice = ". ".join(filter(None, ("synchronize the clocks, for example with NTP", effect)))
     if clocks and (ahead := clocks[-1][0] - clocks[0][0]) > MAX_CLOCK_SKEW_SECONDS:
         yield Finding(
@@ -461,7 +443,7 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding("the voters' clocks differ by more than a minute", advice)
     yield from _check_certificates(statuses)
     yield from _check_future_timestamp(statuses)
-    versions = sorted({status.reply.version for status in statuses if status.reply is not None})
+    versions = sorted({reply.version for reply in list_replies(statuses)})
     if len(versions) > 1:
         yield Finding(
             f"nodes run versions {', '.join(versions)}",
@@ -470,9 +452,18 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
 
 
+def _describe_leader_clock(leader: pb.StatusReply) -> str:
+    """Return which time the leader uses while clocks differ, or "" if a majority agrees with its own clock."""
+    if leader.clock_correction:
+        return "The leader takes its timestamps from the median of the voters' clocks"
+    if leader.is_clock_disputed:
+        return "No majority agrees on the time, so the leader's clock may put wrong timestamps into the history"
+    return ""
+
+
 def _check_future_timestamp(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report a transaction with a future timestamp, which means that a leader's clock was ahead."""
-    replies = [status.reply for status in statuses if status.reply is not None and status.reply.clock]
+    replies = [reply for reply in list_replies(statuses) if reply.clock]
     if not replies:
         return
     newest = max(replies, key=lambda reply: reply.last_tid)
@@ -488,9 +479,7 @@ def _check_future_timestamp(statuses: Sequence[NodeStatus]) -> Iterator[Finding]
 
 def _check_contention(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report contention that slows applications on a healthy cluster: conflict hot spots and long-held locks."""
-    leader = leader_of(statuses)
-    reply = leader.reply if leader is not None else None
-    if reply is None:
+    if (reply := find_leader_reply(statuses)) is None:
         return
     for each in reply.contended[:1]:
         if each.conflicts >= MIN_HOT_SPOT_CONFLICTS and each.share >= MIN_HOT_SPOT_SHARE:
@@ -503,11 +492,7 @@ def _check_contention(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     for hold in reply.holds:
         if hold.seconds > MAX_LOCK_HOLD_SECONDS:
             others = format_count(hold.waiting, "transaction waits", "transactions wait")
-            end = (
-                f"raftstorage clients end {hold.client.id[:SHORT_ID_LENGTH]}"
-                if hold.client.id
-                else "raftstorage clients"
-            )
+            end = "raftstorage clients" + (f" end {hold.client.id[:SHORT_ID_LENGTH]}" if hold.client.id else "")
             yield Finding(
                 f"{describe_client(hold.client)} has held {describe_object(hold.oid, hold.class_name)} for "
                 f"{hold.seconds:.0f} s, and {others} for it",

@@ -11,12 +11,19 @@ from typing import NamedTuple
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.util.text import format_duration, format_size
 
-from .clocks import cluster_time
 from .databases import DatabaseSummary, has_names, summarize_databases
 from .finding import Finding
 from .findings import Health, assess_health, diagnose
-from .status import SHORT_ID_LENGTH, NodeStatus, find_common_timeline, leader_of
-from .upkeep import find_upkeep_source, list_notices
+from .status import (
+    SHORT_ID_LENGTH,
+    NodeStatus,
+    cluster_time,
+    find_common_timeline,
+    find_current_reply,
+    find_leader_reply,
+    list_replies,
+)
+from .upkeep import list_notices
 
 #: Rates are averaged over a window of this many seconds.
 RATE_WINDOW_SECONDS = 5
@@ -104,9 +111,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """Everything that a console displays. `commits` has a count per second, oldest first. `events` is newest
-    first.
-    """
+    """All that a console displays. `commits` has a count per second, oldest first. `events` is newest first."""
 
     health: Health
     title: str
@@ -132,9 +137,7 @@ class Overview:
 
 def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
     """Build the overview from responses to StatusRequest(activity=True). `now` is the local Unix time."""
-    leader = leader_of(statuses)
-    leader_reply = leader.reply if leader is not None else None
-    replies = [status.reply for status in statuses if status.reply is not None]
+    leader, replies = find_leader_reply(statuses), list_replies(statuses)
     # Use the longest series. Every node counts all commits since it started, but a node that had to catch up shows
     # them as one burst.
     commits = list(max((reply.activity.commits for reply in replies), key=len, default=()))
@@ -146,16 +149,14 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
     databases = summarize_databases(statuses)
     return Overview(
         health=assess_health(statuses),
-        title=f"node {leader_reply.node_id} leads, term {leader_reply.term}"
-        if leader_reply is not None
-        else "no leader",
+        title=f"node {leader.node_id} leads, term {leader.term}" if leader is not None else "no leader",
         time=_format_clock(now),
         findings=diagnose(statuses),
-        figures=list(_build_statistics(replies, leader_reply, commits)),
-        rows=[_build_row(node_id(status), status, leader_reply) for status in sorted(statuses, key=node_id)],
+        figures=list(_build_statistics(replies, leader, commits)),
+        rows=[_build_row(node_id(status), status, leader) for status in sorted(statuses, key=node_id)],
         events=_merge_events(statuses, now),
         commits=commits,
-        cluster=(leader_reply or replies[0]).cluster_id[:SHORT_ID_LENGTH] if replies else "",
+        cluster=(leader or replies[0]).cluster_id[:SHORT_ID_LENGTH] if replies else "",
         databases=[format_database(each) for each in databases] if has_names(databases) else [],
         jobs=format_jobs(statuses),
         notices=list_notices(statuses),
@@ -165,7 +166,7 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
 
 def format_jobs(statuses: Sequence[NodeStatus]) -> list[list[str]]:
     """Return the cells of each upkeep job, in the order of JOB_COLUMNS."""
-    source = find_upkeep_source(statuses)
+    source = find_current_reply(statuses)
     now = cluster_time(source)
     return [
         [
@@ -265,9 +266,7 @@ def _merge_events(statuses: Sequence[NodeStatus], now: float) -> list[Event]:
 
 
 def _events_with_times(activity: pb.Activity) -> list[tuple[float, pb.Happening]]:
-    """Return a node's events with their times, adjusted to stay in order if the node's clock has jumped
-    backwards.
-    """
+    """Return a node's events with their times, adjusted to stay in order if its clock has jumped backwards."""
     latest, found = activity.now, []
     for each in reversed(activity.happenings):
         at = latest if each.at > latest + EVENT_MERGE_SECONDS else each.at

@@ -50,6 +50,15 @@ class NodeStatus:
         return self.reply is None and "refused" in self.error
 
 
+def list_replies(statuses: Sequence[NodeStatus]) -> list[pb.StatusReply]:
+    return [status.reply for status in statuses if status.reply is not None]
+
+
+def cluster_time(reply: pb.StatusReply) -> float:
+    """Return the time that the node uses for tids and for the times that it records."""
+    return reply.clock + reply.clock_correction
+
+
 def group_by_cluster(statuses: Sequence[NodeStatus]) -> dict[str, list[str]]:
     """Return the addresses of the nodes that responded, grouped by cluster id."""
     found: dict[str, list[str]] = {}
@@ -75,11 +84,9 @@ def find_common_timeline(statuses: Sequence[NodeStatus]) -> str:
 
 
 def _timeline_id(reply: pb.StatusReply, statuses: Sequence[NodeStatus]) -> str:
-    """Return a node's timeline id. Its leader's id is preferred, because a lagging node may have an outdated
-    id.
-    """
+    """Return a node's timeline id. Its leader's id is preferred, because a lagging node's may be outdated."""
     led_by = (reply.cluster_id, reply.leader_id, reply.term)
-    leaders = (each.reply for each in statuses if each.reply is not None and each.reply.role == "leader")
+    leaders = (each for each in list_replies(statuses) if each.role == "leader")
     names = (each.history for each in leaders if (each.cluster_id, each.node_id, each.term) == led_by)
     return next(names, reply.history)
 
@@ -88,6 +95,17 @@ def leader_of(statuses: Sequence[NodeStatus]) -> NodeStatus | None:
     """Return the leader with the highest term among the nodes that responded, or None."""
     leaders = [s for s in statuses if s.reply is not None and s.reply.role == "leader"]
     return max(leaders, key=lambda s: s.reply.term if s.reply is not None else 0, default=None)
+
+
+def find_leader_reply(statuses: Sequence[NodeStatus]) -> pb.StatusReply | None:
+    leader = leader_of(statuses)
+    return None if leader is None else leader.reply
+
+
+def find_current_reply(statuses: Sequence[NodeStatus]) -> pb.StatusReply:
+    """Return the leader's response, or else the most current response. It is empty if no node responded."""
+    latest = max(list_replies(statuses), key=lambda reply: reply.applied_index, default=pb.StatusReply())
+    return find_leader_reply(statuses) or latest
 
 
 def is_voter(peer: pb.PeerStatus) -> bool:
@@ -99,10 +117,9 @@ def find_stalled_nodes(statuses: Sequence[NodeStatus]) -> set[int]:
 
     Such a node may still answer heartbeats. A disconnected node is not included.
     """
-    replies = [status.reply for status in statuses if status.reply is not None]
-    stalled = {reply.node_id for reply in replies if reply.disk_stall_seconds >= MAX_STALL_SECONDS}
-    if (leader := leader_of(statuses)) is not None and leader.reply is not None:
-        peers = leader.reply.peers
+    stalled = {reply.node_id for reply in list_replies(statuses) if reply.disk_stall_seconds >= MAX_STALL_SECONDS}
+    if (leader := find_leader_reply(statuses)) is not None:
+        peers = leader.peers
         stalled |= {peer.node_id for peer in peers if peer.connected and peer.stall_seconds >= MAX_STALL_SECONDS}
     return stalled
 
@@ -112,7 +129,7 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
 
     The leader need not have responded, if its followers form a majority without it.
     """
-    replies = [status.reply for status in statuses if status.reply is not None]
+    replies = list_replies(statuses)
     leader = leader_of(statuses)
     reply = leader.reply if leader is not None else max(replies, key=lambda each: each.term, default=None)
     if reply is None or not reply.leader_id:
@@ -133,8 +150,7 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
 
 def can_commit(statuses: Sequence[NodeStatus]) -> bool:
     """Return whether the cluster has a quorum, and its leader accepts writes and completes them in time."""
-    leader = leader_of(statuses)
-    reply = leader.reply if leader is not None else None
+    reply = find_leader_reply(statuses)
     is_blocked = reply is not None and (
         reply.is_out_of_space or reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS
     )
@@ -142,9 +158,7 @@ def can_commit(statuses: Sequence[NodeStatus]) -> bool:
 
 
 def class_name(record: bytes) -> str:
-    """Return the `module.Class` name at the start of a record, or "" if it is unreadable, as when it is
-    encrypted.
-    """
+    """Return the `module.Class` name at the start of a record, or "" if it is unreadable or encrypted."""
     found = record_class(record)
     return "" if found is None else sanitize_text(found.dotted_name)
 

@@ -7,19 +7,11 @@ from collections.abc import Iterator, Sequence
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
 
-from .clocks import cluster_time
 from .databases import summarize_databases
-from .status import NodeStatus, leader_of
+from .status import NodeStatus, cluster_time, find_current_reply, list_replies
 
 #: A notice names at most this many databases.
 MAX_NAMED_DATABASES = 5
-
-
-def find_upkeep_source(statuses: Sequence[NodeStatus]) -> pb.StatusReply:
-    """Return the leader's response, or else the most current response. It is empty if no node responded."""
-    leader = leader_of(statuses)
-    replies = [status.reply for status in ([leader] if leader else statuses) if status.reply is not None]
-    return max(replies, key=lambda reply: reply.applied_index, default=pb.StatusReply())
 
 
 def is_overdue(job: pb.UpkeepJob, now: float) -> bool:
@@ -28,10 +20,10 @@ def is_overdue(job: pb.UpkeepJob, now: float) -> bool:
 
 def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
     """Describe each option on which the members disagree. A member that is down has its last known settings."""
-    source = find_upkeep_source(statuses)
+    source = find_current_reply(statuses)
     members = {source.node_id, *(peer.node_id for peer in source.peers)}
     settings = {node: each.options for node, each in source.upkeep.state.members.items()}
-    for reply in (status.reply for status in statuses if status.reply is not None):
+    for reply in list_replies(statuses):
         if reply.cluster_id == source.cluster_id and reply.node_id in members:
             settings[reply.node_id] = reply.upkeep.settings.options
     for option in sorted({option for each in settings.values() for option in each}):
@@ -45,7 +37,7 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
 
 def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return reminders of upkeep that nobody does. They do not affect the cluster's health."""
-    source = find_upkeep_source(statuses)
+    source = find_current_reply(statuses)
     if not source.HasField("upkeep"):
         return []
     notices, jobs = [], {job.name for job in source.upkeep.state.jobs if job.state != IDLE_STATE}

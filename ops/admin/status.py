@@ -24,8 +24,14 @@ from raftstorage.node.diagnostics.overview import (
     format_database,
     format_jobs,
 )
-from raftstorage.node.diagnostics.status import NodeStatus, find_common_timeline, has_quorum, leader_of
-from raftstorage.node.diagnostics.upkeep import find_upkeep_source, is_overdue, list_notices
+from raftstorage.node.diagnostics.status import (
+    NodeStatus,
+    find_common_timeline,
+    find_current_reply,
+    has_quorum,
+    leader_of,
+)
+from raftstorage.node.diagnostics.upkeep import is_overdue, list_notices
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION, admin_pb2_grpc
@@ -341,7 +347,7 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
             node["contended"] = _contended_as_json(reply.contended)
             node["peers"] = [scalar_fields(peer) for peer in reply.peers]
         nodes.append(node)
-    source = find_upkeep_source(statuses)
+    source = find_current_reply(statuses)
     return {
         "health": assess_health(statuses),
         "client_version": SOFTWARE_VERSION,
