@@ -154,9 +154,7 @@ def _run(flags: NodeFlags) -> None:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run a node or the `recover` command, and return the exit status. Errors are printed as one line on
-    stderr.
-    """
+    """Run a node or the `recover` command, and return the exit status. An error is one line on stderr."""
     try:
         if list(arguments[:1]) == ["recover"]:
             application = typer.Typer(add_completion=False)

@@ -58,8 +58,9 @@ from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.reads.warm_list import WarmListFiles
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.server import GrpcServer
-from raftstorage.node.service.storage import SessionLimits, StorageService
+from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
@@ -516,10 +517,6 @@ class Node:
             self._fatal(DirectoryError(problem.text))
 
     def _status_sources(self) -> StatusSources:
-        def transfer() -> tuple[int, int]:
-            progress = self._fetcher.progress
-            return (progress.done, progress.total) if progress is not None else (0, 0)
-
         return StatusSources(
             connected=self._is_peer_reachable,
             sessions=self.metrics.connected_sessions,
@@ -530,7 +527,7 @@ class Node:
                 for each in self._peers.problems()
             ],
             is_out_of_space=lambda: self.disk.level_for_writes() is not SpaceLevel.AMPLE,
-            transfer=transfer,
+            transfer=self._fetcher.progress,
             disk=lambda: (self.disk.gauge.space.free, self.disk.gauge.reserve),
             activity=self._recorder.activity,
             services=self._storage.services,

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 
-from raftstorage.node.datadir.identity import NodeIdentity, default_cluster_id, is_cluster_id
+from raftstorage.node.datadir.identity import NodeIdentity, default_cluster_id, is_valid_id
 from raftstorage.node.raft.membership import INTEGER_LIMIT
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto.addresses import split_address
@@ -67,17 +67,13 @@ class NodeOptions(NodeConfig):
             raise OptionError("--tokens requires --tls, because tokens are only sent over TLS")
         if self.metrics_tls and (self.tls is None or not self.metrics):
             raise OptionError("--metrics-tls requires --tls and --metrics")
-        if self.cluster_id and not is_cluster_id(self.cluster_id):
+        if self.cluster_id and not is_valid_id(self.cluster_id):
             raise OptionError(f"--cluster-id {self.cluster_id!r} is not 32 lower-case hexadecimal digits")
 
     def _check_addresses(self) -> None:
         if not (self.members or self.listen or self.advertise):
             raise OptionError("there is no address to listen on: set --member or --listen")
-        for option, address in {
-            "--listen": self.listen,
-            "--metrics": self.metrics,
-            "--health": self.health,
-        }.items():
+        for option, address in (("--listen", self.listen), ("--metrics", self.metrics), ("--health", self.health)):
             if address:
                 _check_address(option, address, allow_any_port=True)
         for option, addresses in (
@@ -102,9 +98,7 @@ class NodeOptions(NodeConfig):
 
     @property
     def others(self) -> tuple[str, ...]:
-        """The addresses of the other nodes to contact: `join` or else the other initial members, followed by
-        `ask`.
-        """
+        """The addresses of the other nodes to contact: `join` or else the other initial members, then `ask`."""
         founders = tuple(self.members[each] for each in self.members if each != self.node_id)
         return (tuple(self.join) or founders) + tuple(self.ask)
 

@@ -10,9 +10,7 @@ There are three kinds of version:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SOFTWARE_VERSION
 from raftstorage.proto.versions import Range, format_range, negotiate_version
@@ -39,22 +37,6 @@ FEATURE_LEVEL = 14
 OLDEST_LEVEL = 0
 
 
-class DiskFormat(NamedTuple):
-    """The versions of one disk format that this release reads, and the version that it rewrites them in."""
-
-    reads: tuple[int, ...]
-    writes: int
-
-
-#: Disk formats by component. The modules that read and write them repeat these numbers, and a test checks that
-#: they match.
-DISK = {
-    "directory": DiskFormat(reads=(1, 2), writes=2),
-    "log": DiskFormat(reads=(1, 2), writes=2),
-    "database": DiskFormat(reads=(1, 2, 3, 4, 5, 6, 7, 8, 9), writes=9),
-}
-
-
 @dataclass(frozen=True, slots=True)
 class Versions:
     """The versions that a node reports to others. Tests construct their own to simulate a newer or older release.
@@ -74,14 +56,6 @@ class Versions:
 
 #: The versions of this release.
 VERSIONS = Versions()
-
-
-def cluster_level(levels: Iterable[int]) -> int:
-    """Return the highest feature level that all members support.
-
-    `levels` contains each member's highest feature level, or 0 where it is unknown.
-    """
-    return min(levels, default=0)
 
 
 def check_join_compatibility(level: int, theirs: Versions, mine: Versions = VERSIONS) -> str:

@@ -66,16 +66,6 @@ def disk_usage(directory: Path) -> DiskUsage:
     return DiskUsage(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
 
-def check_and_measure(directory: NodeDirectory) -> DiskUsage:
-    """Return the disk usage, after checking that the directory still exists.
-
-    Raises DirectoryError if it was removed. The node would otherwise keep writing to deleted files that the next
-    start cannot find.
-    """
-    directory.check()
-    return disk_usage(directory.path)
-
-
 def default_reserve(total: int) -> int:
     """Return the default disk space reserve in bytes.
 
@@ -119,13 +109,9 @@ class SpaceGauge:
         if self.written() <= self._ample_until_written:
             return SpaceLevel.AMPLE
         free = self.space.free - self.pending_bytes
-        return (
-            SpaceLevel.AMPLE
-            if free >= self._ample_threshold
-            else SpaceLevel.LOW
-            if free >= self._critical_threshold
-            else SpaceLevel.CRITICAL
-        )
+        if free >= self._ample_threshold:
+            return SpaceLevel.AMPLE
+        return SpaceLevel.LOW if free >= self._critical_threshold else SpaceLevel.CRITICAL
 
     def update(self, space: DiskUsage, unwritten: int = 0, written: int | None = None) -> SpaceLevel:
         """Record a new measurement, and return the resulting space level.
@@ -247,11 +233,8 @@ class DiskWatcher:
         led = self._voter_sets()
         others = {node: self._peer_has_space(node) for voters in led for node in voters if node != self._node_id}
         full = sorted(node for node, has_space in others.items() if has_space is False)
-        return (
-            full
-            if full and is_vote_lost(led, {node for node, has_space in others.items() if not has_space})
-            else []
-        )
+        without_space = {node for node, has_space in others.items() if not has_space}
+        return full if full and is_vote_lost(led, without_space) else []
 
     def problem(self) -> str:
         """Return a description of the disk space problem for the operator, or an empty string if there is none."""
@@ -305,12 +288,8 @@ class DiskWatcher:
         level = self.gauge.update(space, self._unwritten(), written)
         if level is not before:
             numbers = {"free": space.free, "reserve": self.gauge.reserve}
-            log.log(
-                logging.INFO if level is SpaceLevel.AMPLE else logging.WARNING,
-                "disk: %s",
-                level.value,
-                extra=numbers,
-            )
+            severity = logging.INFO if level is SpaceLevel.AMPLE else logging.WARNING
+            log.log(severity, "disk: %s", level.value, extra=numbers)
         if level is not SpaceLevel.AMPLE and (voters := self._voters()):
             target = self._transfer_policy.choose_target(voters, asyncio.get_running_loop().time())
             if target:
@@ -336,11 +315,13 @@ class DiskFull(OSError):
 def measure_and_ensure_ballast(
     directory: NodeDirectory, log_bytes: Callable[[], int], min_bytes: int = MIN_BALLAST_BYTES
 ) -> DiskUsage:
-    """Return the disk usage as `check_and_measure` does, and create or grow the ballast file if there is space.
+    """Return the disk usage, and create or grow the ballast file if there is space.
 
-    `log_bytes()` returns the size of the log on disk.
+    `log_bytes()` returns the size of the log on disk. Raises DirectoryError if the directory was removed. The node
+    would otherwise keep writing to deleted files that the next start cannot find.
     """
-    space = check_and_measure(directory)
+    directory.check()
+    space = disk_usage(directory.path)
     ensure_ballast(directory.path, space, log_bytes(), min_bytes)
     return space
 

@@ -147,11 +147,8 @@ def default_cluster_id(members: Mapping[int, str]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def is_cluster_id(text: str) -> bool:
-    return _HEX.fullmatch(text) is not None
-
-
-def is_instance(text: str) -> bool:
+def is_valid_id(text: str) -> bool:
+    """Return whether `text` has the form of a cluster id or a directory id."""
     return _HEX.fullmatch(text) is not None
 
 
@@ -172,7 +169,6 @@ class NodeDirectory:
         self.base_path = path
         self.log = path / "log"
         self.snapshots = path / "snapshots"
-        self.incoming = path / "incoming"
         self.metadata: NodeMetadata | None = None
         self._lock = lock
         self._log_lock: int | None = None

@@ -74,9 +74,8 @@ def open_durable_state(
         databases.linked_files.log_segments = wal
         wal.on_segment = databases.linked_files.prelink_segment
         reconcile_log(wal, databases, installed)
-        if databases.default.chunk_store.has_dedicated_files and applied_membership(databases, identity).ids == {
-            identity.node_id
-        }:
+        has_files = databases.default.chunk_store.has_dedicated_files
+        if has_files and applied_membership(databases, identity).ids == {identity.node_id}:
             compact_file_entries(wal, databases, identity.node_id)
         wal.remove_obsolete_segments()
         yield DurableState(wal, databases, applied_membership(databases, identity))
@@ -158,7 +157,4 @@ def applied_membership(databases: Databases, identity: NodeIdentity) -> Membersh
 
 def _log_covers(wal: Wal, index: int, term: int) -> bool:
     """Return whether the log contains the entry with this index and term, or has been compacted beyond it."""
-    base = wal.base[0]
-    if base > index:
-        return True
-    return wal.last_index() >= index and wal.term(index) == term
+    return wal.base[0] > index or (wal.last_index() >= index and wal.term(index) == term)

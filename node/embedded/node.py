@@ -190,7 +190,7 @@ class EmbeddedNode:
 
     Args:
         path: The data directory.
-        failed: Called on the event loop with the error if the node fails.
+        on_failure: Called on the event loop with the error if the node fails.
         limits: Size limits for records and transactions.
         exclusive: Reject storages of other processes.
         lock_timeout: Seconds to wait for the directory lock.

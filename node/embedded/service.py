@@ -67,9 +67,8 @@ def is_gil_contended() -> bool:
     time.sleep(_GIL_YIELD_SECONDS)
     if time.perf_counter() - begun < _GIL_HELD_SECONDS:
         return False
-    return (
-        _RUSAGE_THREAD is None or _voluntary_context_switches() > waits + 1
-    )  # the sleep causes one context switch; any others are waits for the GIL
+    # The sleep causes one context switch. Any others are waits for the GIL.
+    return _RUSAGE_THREAD is None or _voluntary_context_switches() > waits + 1
 
 
 def _voluntary_context_switches() -> int:
@@ -225,7 +224,7 @@ class LocalService(StorageService):
 
         The caller must call `leave` afterwards, even if the session has already ended.
         """
-        session = LocalSession(self._limits, receive)
+        session = LocalSession(self.limits, receive)
         self._add_session(session)
         session.tasks.add(asyncio.create_task(self._send(session, _LocalWriter(receive))))  # type: ignore[arg-type]
         try:
@@ -296,9 +295,8 @@ class LocalService(StorageService):
         votes = self._votes
         # The common case: the thread finishes right after its vote, and no other thread has voted in between.
         is_next = len(votes) == 1 and votes[0].transaction_id == transaction_id
-        is_alone = (
-            isinstance(self._loop, InlineEventLoop) and not self._loop.has_queued_work
-        )  # if other work is queued, commit through the event loop to share one fsync
+        # If other work is queued, commit through the event loop to share one fsync.
+        is_alone = isinstance(self._loop, InlineEventLoop) and not self._loop.has_queued_work
         if not self._driver.is_ready_leader or (not is_next and self._disk.level is SpaceLevel.CRITICAL):
             return False
         try:
@@ -444,7 +442,7 @@ class LocalService(StorageService):
             return False
         if self._votes or not coordinator.is_idle or self._deferred.queue or self._rollback_detector.unverified:
             return False
-        transaction = parse_transaction(body, self._limits, self._level())
+        transaction = parse_transaction(body, self.limits, self._level())
         if isinstance(transaction, pb.Failure) or transaction.tid or engine.sites.write_rejection(transaction):
             return False
         if transaction.HasField("in_place") or (

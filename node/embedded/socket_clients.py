@@ -62,11 +62,8 @@ class SocketClients:
 
     def notify_change(self) -> None:
         """Signal that a session has started or ended."""
-        if (
-            self.on_last_left is not None
-            and self._last_session is not None
-            and self._last_session not in self._sessions
-        ):
+        last = self._last_session
+        if self.on_last_left is not None and last is not None and last not in self._sessions:
             self.on_last_left()
         self._changed.set()
 

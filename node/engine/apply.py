@@ -331,11 +331,8 @@ class Commits:
                 blobs = self._blobs.resolve_blobs(records)
             except CommandRejected as error:
                 self._fragments.mark_orphaned(sequence, changes)
-                sequence.rejection, sequence.pages, sequence.missing_blob_oid = (
-                    str(error),
-                    0,
-                    _missing_blob_oid(error),
-                )
+                sequence.rejection, sequence.pages = str(error), 0
+                sequence.missing_blob_oid = _missing_blob_oid(error)
             else:
                 sequence.add_conflicts(self._compare_serials(transaction, current))
                 oids = self._write_records(sequence, records, current, blobs, sequence.first_index, changes)
@@ -449,9 +446,8 @@ class Commits:
         written = self._state.written_tid
         if self._state.orphaned:
             return False
-        known = (
-            self._state.serial_cache
-        )  # A cached serial remains valid while the caller's transaction holds the lock on the object.
+        # A cached serial remains valid while the caller's transaction holds the lock on the object.
+        known = self._state.serial_cache
         unknown = []
         for oid, serial in serials.items():
             if (known.get(oid, _UNKNOWN) or Z64) != (serial or Z64):

@@ -85,9 +85,8 @@ def split_range(
 def space_needed(tables: Sequence[Table], first: bytes, last: bytes) -> int:
     """Estimate the bytes that compacting a key range writes before it can delete the old tables."""
     overlapping = [table for table in tables if table.overlaps(first, last)]
-    if any(
-        table.level == 0 for table in overlapping
-    ):  # RocksDB merges all of level 0 with the whole of the next non-empty level.
+    # RocksDB merges all of level 0 with the whole of the next non-empty level.
+    if any(table.level == 0 for table in overlapping):
         below = min((table.level for table in tables if table.level), default=0)
         overlapping += [table for table in tables if table.level in (0, below) and table not in overlapping]
     deletions = sum(table.deletions for table in overlapping)

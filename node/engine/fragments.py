@@ -70,11 +70,8 @@ class FragmentSequence:
             same = part.tid in (b"", self.tid)
             return same and (part.transaction_id, part.number) == (self.transaction_id, self.count)
         commit = command.commit
-        return kind == "commit" and (commit.transaction_id, commit.tid, commit.fragments) == (
-            self.transaction_id,
-            self.tid,
-            self.count,
-        )
+        expected = self.transaction_id, self.tid, self.count
+        return kind == "commit" and (commit.transaction_id, commit.tid, commit.fragments) == expected
 
     def can_interleave(self, entry: Entry, command: pb.Command) -> bool:
         """Return whether `entry`, which does not belong to this sequence, may come between its fragments."""

@@ -54,11 +54,7 @@ class Sites:
         )
 
     def _set_role(self, role: pb.Standing) -> None:
-        self._state.site_role, self.readable_from, self.is_standalone = (
-            role,
-            role.whole_from,
-            not role.site,
-        )
+        self._state.site_role, self.readable_from, self.is_standalone = role, role.whole_from, not role.site
 
     @property
     def is_readable(self) -> bool:

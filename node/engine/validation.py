@@ -86,14 +86,14 @@ def _find_defect(transaction_id: bytes, tid: bytes, transaction: pb.Transaction,
         return "an oid has 8 bytes"
     if oids and int.from_bytes(max(oids), "big") >= max(RESERVED_RANGE_START, next_oid):
         return "an oid that was not given out"
-    if not all(map(_has_valid_blob, blobs)):
+    if not all(map(has_valid_blob, blobs)):
         return "a bad blob"
     if not lengths <= {0, 8}:
         return "a serial has 8 bytes"
     return ""
 
 
-def _has_valid_blob(record: pb.NewRecord) -> bool:
+def has_valid_blob(record: pb.NewRecord) -> bool:
     """Return whether the record's blob is well-formed: it must name an upload or an earlier revision."""
     blob = record.blob
     source_lengths = (len(blob.upload_id), len(blob.same_as))

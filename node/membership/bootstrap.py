@@ -75,11 +75,8 @@ def decide_bootstrap(states: Mapping[str, PeerState], id_state: NodeIdState) -> 
     """
     if id_state is not NodeIdState.UNKNOWN:
         return BootstrapDecision.BOOTSTRAP if id_state is NodeIdState.FREE else BootstrapDecision.JOIN
-    return (
-        BootstrapDecision.BOOTSTRAP
-        if all(each is PeerState.EMPTY for each in states.values())
-        else BootstrapDecision.WAIT
-    )
+    all_empty = all(each is PeerState.EMPTY for each in states.values())
+    return BootstrapDecision.BOOTSTRAP if all_empty else BootstrapDecision.WAIT
 
 
 class PeerProbe(Protocol):
@@ -87,11 +84,9 @@ class PeerProbe(Protocol):
 
     async def peer_states(self) -> Mapping[str, PeerState]:
         """Return the current state of every other node, by address."""
-        ...
 
     async def node_id_state(self) -> NodeIdState:
         """Find a leader through the other nodes, and return the state of this node's id in its cluster."""
-        ...
 
 
 async def should_bootstrap(peers: PeerProbe) -> bool:
@@ -276,10 +271,8 @@ async def _join_cluster(directory: NodeDirectory, options: NodeOptions, versions
 
     The node's port is open meanwhile, so that the leader can check that the node is reachable.
     """
-    async with joining_service(ensure_directory_id(directory).identity.instance, options.listen_address) as (
-        service,
-        port,
-    ):
+    instance = ensure_directory_id(directory).identity.instance
+    async with joining_service(instance, options.listen_address) as (service, port):
         addresses, learner = options.others, options.learner
         if options.standby:
             log.info("waiting to be added to a cluster", extra={"address": options.advertised})

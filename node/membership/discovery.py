@@ -136,23 +136,19 @@ def distrust_reason(identity: NodeIdentity, mine: Membership, applied: int, lead
 
 
 def removal_error(
-    options: NodeOptions,
-    identity: NodeIdentity,
-    mine: Membership | None = None,
-    leader: LeaderStatus | None = None,
+    options: NodeOptions, identity: NodeIdentity, mine: Membership, leader: LeaderStatus
 ) -> DirectoryError:
     """Return the fatal error for a node that is no longer a member."""
     where = f"{options.directory} belongs to node {identity.node_id}"
-    if leader is not None and mine is not None and was_abandoned(mine, leader):
+    if was_abandoned(mine, leader):
         return DirectoryError(
             f"{where} on timeline {mine.history or leader.status.cluster_id}, but the cluster was "
             f"recovered without it as timeline {leader.status.history}, led by {leader.address}. Join "
             "with an empty directory, and keep the old directory until you are sure that its data is "
             "not needed"
         )
-    unless = "" if leader is not None else ", unless the cluster was recovered from another node's copy"
     return DirectoryError(
-        f"{where}, which was removed from the cluster: the directory can be deleted{unless}. Use an "
+        f"{where}, which was removed from the cluster: the directory can be deleted. Use an "
         "empty directory to join as a new member"
     )
 

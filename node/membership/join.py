@@ -173,12 +173,9 @@ async def _request_join(addresses: Sequence[str], request: pb.JoinRequest) -> pb
             reason = f"{leader}: {error.code().name}: {error.details()}"
             if error.code() in NON_RETRYABLE_CODES:
                 raise JoinError(reason) from error
-            refusal = (
-                JoinFailureKind.LEADER_NOT_REACHED
-                if error.code() in UNREACHABLE_CODES
-                else JoinFailureKind.REFUSED
-            )
-            problems.append(JoinFailure(refusal, reason))
+            is_unreachable = error.code() in UNREACHABLE_CODES
+            kind = JoinFailureKind.LEADER_NOT_REACHED if is_unreachable else JoinFailureKind.REFUSED
+            problems.append(JoinFailure(kind, reason))
     return max(problems, key=lambda problem: problem.kind)
 
 
@@ -230,12 +227,9 @@ async def find_leaders(addresses: Sequence[str], cluster_id: str = "") -> list[L
     return found
 
 
-async def find_members(addresses: Sequence[str], cluster_id: str = "") -> Sequence[pb.MemberStatus]:
-    """Return the member list of the first leader that `find_leaders` finds.
-
-    Returns an empty sequence if no leader is found.
-    """
-    return next((leader.members for leader in await find_leaders(addresses, cluster_id)), ())
+async def find_members(addresses: Sequence[str]) -> Sequence[pb.MemberStatus]:
+    """Return the member list of the first leader that `find_leaders` finds, or nothing if it finds none."""
+    return next((leader.members for leader in await find_leaders(addresses)), ())
 
 
 async def identify(address: str, *, retry: bool = True) -> pb.IdentifyReply:

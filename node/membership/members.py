@@ -7,11 +7,11 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Protocol
 
 from raftstorage.node.datadir.identity import new_instance
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.raft.membership import (
     TIMELINE_FEATURE_LEVEL,
     Change,
@@ -24,7 +24,6 @@ from raftstorage.node.raft.membership import (
 from raftstorage.node.raft.types import Entry, NotLeader, Role, RoleChange
 from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.replica.lag import Lag, LagMeter
-from raftstorage.node.versions import cluster_level
 from raftstorage.proto.util.text import format_count
 
 log = logging.getLogger(__name__)
@@ -87,11 +86,8 @@ class MembershipManager:
         The membership of a new cluster has no directory ids until all initial members have contacted the leader.
         Until then, this is the only evidence that a node id is in use.
         """
-        return (
-            self._reported[node_id].instance
-            if node_id in self._reported
-            else self.founder_instances.get(node_id, "")
-        )
+        reported = self._reported.get(node_id)
+        return self.founder_instances.get(node_id, "") if reported is None else reported.instance
 
     # ---- requested changes ---------------------------------------------------------------------------
 
@@ -386,7 +382,7 @@ class MembershipManager:
         """
         membership, updates = self.membership, tuple(updates)
         by_id = {member.node_id: member for member in (*membership.members, *updates)}
-        level = cluster_level(member.version for member in by_id.values())
+        level = min((member.version for member in by_id.values()), default=0)  # an unknown version is 0
         # A member that has not connected yet may run a release that does not support membership entries.
         if level < MEMBERSHIP_LEVEL:
             return None
@@ -406,13 +402,6 @@ def _describe_rejection(node_id: int, reason: str) -> str:
     )
 
 
-class LagObserver(Protocol):
-    """Receives replication lag measurements. `NodeMetrics` implements this protocol."""
-
-    def lags(self, lags: dict[int, Lag]) -> None:
-        """Record the lag of every follower, by node id. `lags` is empty if this node is not the leader."""
-
-
 class LeaderMaintenance:
     """The leader's periodic work: updating the membership and measuring the followers' replication lag.
 
@@ -420,7 +409,7 @@ class LeaderMaintenance:
     driver, and `run` continues until it is cancelled.
     """
 
-    def __init__(self, driver: Driver, members: MembershipManager, observer: LagObserver) -> None:
+    def __init__(self, driver: Driver, members: MembershipManager, observer: NodeMetrics) -> None:
         self._driver = driver
         self._members = members
         self._observer = observer

@@ -431,7 +431,7 @@ class NodeMetrics:
         self.role_changes.inc()
 
     def lags(self, lags: dict[int, Lag]) -> None:
-        """Set the lag of each follower, and remove the series of former followers. See `members.LagObserver`.
+        """Set the lag of each follower by node id, and remove the series of former followers.
 
         A scrape can run at any moment in another thread, so the series of a current follower is never removed,
         even briefly.

@@ -26,6 +26,7 @@ from raftstorage.node.replica.state import ReplicatedLog
 from raftstorage.proto import KEEP_GARBAGE_ATTRIBUTE
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import scan, unwrap_in_steps
+from raftstorage.proto.tids import previous_tid
 
 _PAGE_BITS = (8 * PAGE_BYTES).bit_length() - 1
 _PAGE_MASK = (1 << _PAGE_BITS) - 1
@@ -270,10 +271,7 @@ class GarbageCollector:
 
     def step(self) -> bool:
         """Do up to a millisecond of work. Returns False if collection is finished or must wait for the log."""
-        try:
-            return next(self._work)
-        except StopIteration:
-            return False
+        return next(self._work, False)
 
     # The generators below yield True after each unit of work, and False when they must wait for the log.
 
@@ -377,7 +375,7 @@ class GarbageCollector:
         if commit.fragments:
             while self._engine.applied_index < index:
                 yield False
-            for tid, oids in self._engine.reader.changed_since(_previous_tid(commit.tid), 1):
+            for tid, oids in self._engine.reader.changed_since(previous_tid(commit.tid), 1):
                 if tid == commit.tid:
                     yield from self._mark_transaction(tid, oids)
             return
@@ -457,7 +455,3 @@ class GarbageCollector:
             return 0
         self.is_proposal_rejected = False
         return index
-
-
-def _previous_tid(tid: bytes) -> bytes:
-    return (int.from_bytes(tid, "big") - 1).to_bytes(8, "big")

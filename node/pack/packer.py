@@ -287,11 +287,9 @@ class Packer:
             return failure_event(
                 pb.READ_ONLY if outcome.is_read_only else pb.INVALID, outcome.rejection or "refused"
             )
-        return (
-            pb.Event(pack=self.state())
-            if outcome.pack.pack_id == pending.pack.pack_id
-            else self._no_op_response(pending.pack)
-        )
+        if outcome.pack.pack_id == pending.pack.pack_id:
+            return pb.Event(pack=self.state())
+        return self._no_op_response(pending.pack)
 
     def became_ready(self) -> None:
         """Handle becoming a ready leader, whose engine has applied all previously committed entries."""

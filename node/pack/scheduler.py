@@ -120,12 +120,8 @@ class PackScheduler:
     def handle_pack(self, request: pb.Pack, reply: Reply) -> None:
         """Handle a client's Pack request. This node must be a ready leader."""
         if self._level() < HISTORY_LEVEL:
-            reply(
-                failure_event(
-                    pb.UNSUPPORTED,
-                    "cannot pack: some members of the cluster run a version that does not support packing",
-                )
-            )
+            message = "cannot pack: some members of the cluster run a version that does not support packing"
+            reply(failure_event(pb.UNSUPPORTED, message))
         else:
             self.packer.pack(request, self._wall_clock(), reply)
 

@@ -160,10 +160,8 @@ class Handshaker:
         because this node's membership may be older than the peer's.
         """
         peer, mine = int(hello.node_id), self._identity
-        theirs, speaks = (
-            supported_range(hello.protocol_version, hello.min_protocol_version),
-            self._versions.protocol,
-        )
+        theirs = supported_range(hello.protocol_version, hello.min_protocol_version)
+        speaks = self._versions.protocol
         protocol = negotiate_version(speaks, theirs)
         if protocol is None:
             reason = (

@@ -65,11 +65,7 @@ class SnapshotService:
     database file, so the database is corrupt too.
     """
 
-    def __init__(
-        self,
-        store: SnapshotStore,
-        on_corrupt: Callable[[Path], None] = lambda folder: None,
-    ) -> None:
+    def __init__(self, store: SnapshotStore, on_corrupt: Callable[[Path], None] = lambda folder: None) -> None:
         self._store = store
         self._on_corrupt = on_corrupt
         self._handlers: dict[int, asyncio.Task[Any] | None] = {}  # by the receiver's node id

@@ -261,8 +261,6 @@ class Link:
     ) -> None:
         self.peer = peer
         self.dialled = dialled
-        #: True if the node with the lower id opened the stream.
-        self.preferred = dialled == (node_id < peer.node_id)
         self.outbox = Outbox()
         #: Set this event to close the link.
         self.closing = asyncio.Event()

@@ -113,11 +113,9 @@ def raise_open_files_limit() -> None:
 def connection_limit() -> int:
     """Return how many connections may be open while RESERVED_FILES descriptors stay available."""
     soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (
-        MAX_CONNECTIONS
-        if soft == resource.RLIM_INFINITY
-        else max(MIN_CONNECTIONS, min(MAX_CONNECTIONS, soft - RESERVED_FILES))
-    )
+    if soft == resource.RLIM_INFINITY:
+        return MAX_CONNECTIONS
+    return max(MIN_CONNECTIONS, min(MAX_CONNECTIONS, soft - RESERVED_FILES))
 
 
 async def run_in_thread(function: Callable[[], T]) -> T:

@@ -82,11 +82,9 @@ NOTHING = Amount(0, 0)
 #: New writes are rejected if the backlog would take more than MAX_DRAIN_SECONDS to drain. However slow the disk
 #: is, this rule lowers the backlog limit only to the configured limit divided by MIN_LIMIT_DIVISOR.
 MAX_DRAIN_SECONDS, MIN_LIMIT_DIVISOR = 5.0, 8
-NEW_WRITES_LIMIT, VOTED_LIMIT, HELD_VOTES_LIMIT = (
-    Amount(5_000, 64 << 20),
-    Amount(10_000, 128 << 20),
-    Amount(10_000, 256 << 20),
-)
+NEW_WRITES_LIMIT = Amount(5_000, 64 << 20)
+VOTED_LIMIT = Amount(10_000, 128 << 20)
+HELD_VOTES_LIMIT = Amount(10_000, 256 << 20)
 
 
 @dataclass(frozen=True, slots=True)

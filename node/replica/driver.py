@@ -104,7 +104,7 @@ class Driver(DriverView):
         super().__init__()
         self._wal = wal
         self._transport = transport
-        self._tick_seconds = tick_seconds
+        self.tick_seconds = tick_seconds
         self._fatal = fatal
         self._observer = observer
         self._make_writer = writer
@@ -388,7 +388,7 @@ class Driver(DriverView):
         if not voters - {self.node_id}:
             raise LookupError("cannot transfer leadership: there is no other voter")
         if timeout is None:
-            timeout = 2 * self.config.election_ticks * self._tick_seconds
+            timeout = 2 * self.config.election_ticks * self.tick_seconds
         self.start_transfer(to_node)
         async with asyncio.timeout(timeout):
             while self.leader in (0, self.node_id):
@@ -400,7 +400,7 @@ class Driver(DriverView):
     # ---- main loop -----------------------------------------------------------------------------------
 
     def _schedule_tick(self) -> None:
-        self._tick_due = self._loop.time() + self._tick_seconds
+        self._tick_due = self._loop.time() + self.tick_seconds
         self._tick_handle = self._loop.call_at(self._tick_due, self._tick)
 
     def _tick(self) -> None:

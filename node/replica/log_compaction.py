@@ -5,27 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Protocol
 
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.wal import Wal
 
 log = logging.getLogger(__name__)
 
 #: How often to check whether the log can be compacted.
 CHECK_INTERVAL_SECONDS = 5.0
 LOW_DISK_KEEP_BYTES = 16 << 20
-
-
-class CompactableLog(Protocol):
-    """The log operations that compaction needs. `Wal` implements them and documents which thread calls each."""
-
-    def first_index(self) -> int: ...
-    def compaction_point(self, *, max_bytes: int | None = None, max_seconds: float | None = None) -> int: ...
-    def write_base(self, index: int) -> None: ...
-    def compact(self, index: int) -> None: ...
-    @property
-    def obsolete_segments(self) -> int: ...
-    def remove_obsolete_segments(self, limit: int | None = None) -> object: ...
 
 
 class LogCompactor:
@@ -51,7 +39,7 @@ class LogCompactor:
     def __init__(
         self,
         driver: Driver,
-        wal: CompactableLog,
+        wal: Wal,
         *,
         keep_bytes: int,
         keep_seconds: float,
@@ -106,7 +94,7 @@ class LogCompactor:
         return wal.first_index()
 
 
-async def delete_unneeded_segments(driver: Driver, wal: CompactableLog) -> None:
+async def delete_unneeded_segments(driver: Driver, wal: Wal) -> None:
     """Delete the compacted segments one at a time, so that log writes can run in between."""
     while wal.obsolete_segments:
         await driver.in_writer(lambda: wal.remove_obsolete_segments(1))

@@ -128,11 +128,11 @@ class DriverView(Listeners):
     #: The engine of the default database.
     engine: Engine
     pending_io: PendingIO
+    tick_seconds: float
     _applier: Applier
     _core: RaftCore
     _wal: DurableLog
     _ready_term: int
-    _tick_seconds: float
     _running: bool
 
     def __init__(self) -> None:
@@ -214,18 +214,14 @@ class DriverView(Listeners):
         knows it, and a network that loses the entries has the same effect as a stalled disk.
         """
         if node == self.node_id:
-            return self._core.outbox.stalled_ticks * self._tick_seconds
+            return self._core.outbox.stalled_ticks * self.tick_seconds
         follower = self._core.peers.get(node)
-        return 0.0 if follower is None else follower.stalled_ticks * self._tick_seconds
+        return 0.0 if follower is None else follower.stalled_ticks * self.tick_seconds
 
     @property
     def is_disk_behind(self) -> bool:
         """Whether other nodes have committed entries that are not on this node's disk yet."""
         return self._core.commit_index > self._core.log.stable
-
-    @property
-    def tick_seconds(self) -> float:
-        return self._tick_seconds
 
     @property
     def uncommitted_seconds(self) -> float:
@@ -296,7 +292,7 @@ class DriverView(Listeners):
         The connection state does not show this, because the kernel keeps a hung process's connections open.
         """
         follower = self._core.peers.get(node) if self._core.role is Role.LEADER else None
-        return follower is not None and follower.silent_ticks * self._tick_seconds > UNRESPONSIVE_SECONDS
+        return follower is not None and follower.silent_ticks * self.tick_seconds > UNRESPONSIVE_SECONDS
 
     def transfer_candidates(self, connected: Callable[[int], bool]) -> dict[int, int]:
         """Return the connected voters that could take over leadership, each with its match index.
@@ -317,7 +313,7 @@ class DriverView(Listeners):
         """
         if self._core.role is not Role.LEADER:
             return None
-        ticks = int(seconds / self._tick_seconds)
+        ticks = int(seconds / self.tick_seconds)
         return needed_index(self._core.progress(), ticks, self._wal.first_index() - 1, sent)
 
     def missing_bytes(self, match: int) -> int:

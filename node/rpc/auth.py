@@ -241,9 +241,7 @@ def _display_name(names: Iterable[bytes]) -> str:
     `names` starts with the common name, which is empty if the certificate has none.
     """
     for found in names:
-        name = "".join(each for each in found.decode(errors="replace") if each.isprintable())[
-            :MAX_NAME_CHARS
-        ].strip()
+        name = "".join(filter(str.isprintable, found.decode(errors="replace")))[:MAX_NAME_CHARS].strip()
         if name and not name.startswith(SCHEME):
             return "a client without a certificate" if name == GUEST_NAME else name
     return "a certificate without a name"

@@ -54,10 +54,8 @@ class ClientInspector:
     def connected(self, viewer: Caller) -> list[pb.ConnectedClient]:
         """Describe the clients. A `viewer` with scoped roles does not see their roles in other databases."""
         blocking = self._coordinator.blocking_votes()
-        holds, waits = (
-            _by_owner(self._coordinator.voted.values()),
-            _by_owner(self._coordinator.waiting_transactions()),
-        )
+        holds = _by_owner(self._coordinator.voted.values())
+        waits = _by_owner(self._coordinator.waiting_transactions())
         holders = {oid: txn for txn, oids in blocking.items() for oid in oids}
         now = asyncio.get_running_loop().time()
         return [

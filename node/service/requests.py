@@ -106,7 +106,7 @@ def _aborted() -> pb.Event:
 
 #: Keyed by the field names of `Request` in storage.proto.
 REQUESTS: Mapping[str, RequestType[Components]] = {
-    "hello": RequestType(None, validation.always_invalid("only the first request of a stream may be a Hello")),
+    "hello": RequestType(None, lambda _: validation.invalid("only the first request of a stream may be a Hello")),
     "load_before": RequestType(
         _reads(find.load_before), validation.check_load_before, allows_direct=True, record_metrics=count_load
     ),
@@ -170,7 +170,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "release": RequestType(lambda node: partial(reservations.release, node.reservations), no_leader=_aborted),
 }  # fmt: skip
 UNKNOWN: RequestType[Components] = RequestType(
-    None, validation.always_invalid("this node does not support the request type")
+    None, lambda _: validation.invalid("this node does not support the request type")
 )
 
 

@@ -81,8 +81,6 @@ from raftstorage.proto.auth import allowed_requests, has_role
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name
 from raftstorage.proto.versions import negotiate_version, supported_range
 
-__all__ = ["SessionLimits", "StorageService"]
-
 log = logging.getLogger(__name__)
 
 #: Maximum transactions per event while a client catches up on missed invalidations.
@@ -171,7 +169,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         self._engine = driver.engine
         self._site_role = driver.engine.site_role  # the role last announced to clients
         self._identity = identity
-        self._limits = limits
+        self.limits = limits
         self._share = share
         self._metrics = metrics
         self._versions = versions
@@ -257,10 +255,6 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         )
         self.shared.add_service(self.number, self)
 
-    @property
-    def limits(self) -> SessionLimits:
-        return self._limits
-
     async def close(self) -> None:
         """End every session with UNAVAILABLE, and wait briefly for the sessions to close.
 
@@ -337,7 +331,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             commits=self._driver.transactions,
             subscriptions=subscriptions,
             followed=site,
-            lacks_backup=not self._limits.without_backup and lacks_backup(subscriptions, engine.last_tid, site),
+            lacks_backup=not self.limits.without_backup and lacks_backup(subscriptions, engine.last_tid, site),
         )
 
     def _on_lease_expired(self, vote: PendingTransaction) -> None:
@@ -484,7 +478,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """
         if self._stopping:
             await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is shutting down")
-        limit = self._limits.sessions
+        limit = self.limits.sessions
         if self.shared.budgets.is_shared:  # otherwise one database could use up the node's connections
             limit = min(limit, connection_limit() // 2)
         # Count sessions that are closing too, because they still use memory.
@@ -493,14 +487,14 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 f"too many sessions: {len(self._sessions)} clients are already connected",
             )
-        session = ClientSession(self._limits, self.shared.sessions)
+        session = ClientSession(self.limits, self.shared.sessions)
         session.client.address = self._origin(context)
         if isinstance(batches, ServerCall):
             batches.queued_bytes = lambda: session.queued.bytes
             # Behind a proxy or a relay, the client's kernel cannot tell a slow upload from a dead connection.
             batches.on_slow_request = lambda: session.handshake_done and session.try_send(b"")
             if has_role(session.caller.roles, "writer"):
-                batches.stream.max_message_bytes = batch_size_limit(self._limits, self._level())
+                batches.stream.max_message_bytes = batch_size_limit(self.limits, self._level())
         handler = asyncio.current_task()
         if handler is not None:
             self._handlers.add(handler)
@@ -590,7 +584,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         session.after_tid = self._engine.last_tid if rolled_back or not hello.after_tid else hello.after_tid
         session.first_tid = session.after_tid
         welcome = welcome_message(
-            self._driver, self.database_id, self._limits, protocols, self._leader(), self._share
+            self._driver, self.database_id, self.limits, protocols, self._leader(), self._share
         )
         welcome.session, welcome.exclusive = session.name, self.exclusive
         welcome.database = DEFAULT_DATABASE if found.is_fallback else hello.database
@@ -633,7 +627,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         return (
             check_identity(hello, self.database_id, self._leader(), self._versions.protocol)
             or check_second_name(hello, found, session.requested.name or "", self._sessions)
-            or check_initial_restore(self._driver.node.databases, self._limits, session.caller, hello)
+            or check_initial_restore(self._driver.node.databases, self.limits, session.caller, hello)
             or found
         )
 

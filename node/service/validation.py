@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 import google_crc32c
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.pack import MAX_COLLECTED_OIDS
+from raftstorage.node.engine.validation import has_valid_blob
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.rpc.limits import MAX_REQUEST_BATCH_BYTES
 from raftstorage.node.transactions.errors import failure
-from raftstorage.node.transactions.parts import UndoCheck
+from raftstorage.node.transactions.parts import MAX_CHECKS, UndoCheck
 from raftstorage.proto import (
     HISTORY_LEVEL,
     INTERLEAVED_LEVEL,
@@ -38,7 +39,6 @@ MAX_FOLLOW = 10_000
 MAX_INTO = 100
 MAX_OIDS = 10_000
 MAX_WITNESSES = 100
-MAX_CHECKS = 1_000_000
 MAX_BATCH = 1024
 #: Maximum number of records and read checks in one request. A client cannot fit more into MAX_PART_BYTES, even if
 #: the records are empty.
@@ -114,11 +114,6 @@ def invalid(message: str, oid: bytes = b"") -> pb.Failure:
 
 
 # ---- request fields (an embedded Transaction is checked by `parse_transaction`) ----------------------------
-
-
-def always_invalid(message: str) -> Callable[[object], pb.Failure]:
-    """Return a check that rejects every request with `message`."""
-    return lambda request: invalid(message)
 
 
 def check_load_before(request: pb.LoadBefore) -> pb.Failure | None:
@@ -419,7 +414,7 @@ def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb
             return record_too_large(oid, str(len(record.data)), limits.max_record_bytes)
         if oid in seen:
             return invalid("the transaction stores the same oid twice", oid)
-        if record.HasField("blob") and not _has_valid_blob(record):
+        if record.HasField("blob") and not has_valid_blob(record):
             return invalid(
                 "a blob requires a 16-byte upload id or an 8-byte serial, and must come with the end "
                 "of its record's data",
@@ -437,11 +432,6 @@ def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb
             return invalid("the transaction checks the same oid twice", check.oid)
         seen.add(check.oid)
     return None
-
-
-def _has_valid_blob(record: pb.NewRecord) -> bool:
-    source = (len(record.blob.upload_id), len(record.blob.same_as))
-    return source in ((16, 0), (0, 8)) and not record.no_data and not record.more
 
 
 def check_level(records: Iterable[pb.NewRecord], level: int) -> pb.Failure | None:

@@ -179,11 +179,23 @@ async def open_descriptor(worker: Worker, files: SnapshotFiles, opener: Callable
             await worker.run(lambda: files.close(descriptors[0]))
 
 
-def extend_checksum(files: SnapshotFiles, descriptor: int, offset: int, end: int, crc: int) -> tuple[int, int]:
+async def extend_checksum(
+    worker: Worker, limiter: RateLimiter, files: SnapshotFiles, descriptor: int, offset: int, end: int, crc: int
+) -> tuple[int, int]:
     """Extend `crc` over a file's bytes from `offset` to `end`, stopping early at the end of the file.
 
     Returns the offset reached and the new checksum. Raises OSError if the file cannot be read.
     """
+    while offset < end:
+        until = min(end, offset + CHECKSUM_JOB_BYTES)
+        await limiter.wait(until - offset)
+        offset, crc = await worker.run(partial(_read_checksum, files, descriptor, offset, until, crc))
+        if offset < until:
+            break
+    return offset, crc
+
+
+def _read_checksum(files: SnapshotFiles, descriptor: int, offset: int, end: int, crc: int) -> tuple[int, int]:
     while offset < end:
         data = files.read(descriptor, min(CHECKSUM_SLICE_BYTES, end - offset), offset)
         if not data:
@@ -221,16 +233,9 @@ class FileChecksums:
         return found
 
     async def _compute(self, path: Path, size: int) -> int:
-        async with open_descriptor(
-            self._worker, self._files, partial(self._files.open_to_read, path)
-        ) as descriptor:
-            offset = crc = 0
-            while offset < size:
-                until = min(size, offset + CHECKSUM_JOB_BYTES)
-                await self._limiter.wait(until - offset)
-                offset, crc = await self._worker.run(
-                    partial(extend_checksum, self._files, descriptor, offset, until, crc)
-                )
-                if offset < until:
-                    raise OSError(f"{path} shrank from {size} to {offset} bytes while it was being read")
+        files, worker = self._files, self._worker
+        async with open_descriptor(worker, files, partial(files.open_to_read, path)) as descriptor:
+            offset, crc = await extend_checksum(worker, self._limiter, files, descriptor, 0, size, 0)
+            if offset < size:
+                raise OSError(f"{path} shrank from {size} to {offset} bytes while it was being read")
             return crc

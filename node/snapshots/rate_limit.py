@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 
-class TokenBucket:
+class RateLimiter:
     """A token bucket that allows `rate` bytes per second on average, and bursts of `burst` bytes.
 
     A rate of 0 means no limit. The token balance may go negative: a request of any size is accepted, and waits
@@ -30,13 +30,6 @@ class TokenBucket:
         self._tokens -= amount
         return max(0.0, -self._tokens / self._rate)
 
-
-class RateLimiter:
-    """A token bucket that uses the event loop's clock. `wait` always yields to the event loop."""
-
-    def __init__(self, rate: float, burst: float) -> None:
-        self._bucket = TokenBucket(rate, burst)
-
     async def wait(self, amount: int) -> None:
-        """Wait until `amount` bytes may be sent."""
-        await asyncio.sleep(self._bucket.take(amount, asyncio.get_running_loop().time()))
+        """Wait until `amount` bytes may be sent. This always yields to the event loop."""
+        await asyncio.sleep(self.take(amount, asyncio.get_running_loop().time()))

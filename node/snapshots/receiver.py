@@ -6,7 +6,7 @@ import asyncio
 import errno
 import logging
 import random
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -70,16 +70,6 @@ class FetchedSnapshot:
     membership: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class FetchProgress:
-    """The progress of a fetch in bytes, and its most recent error. `total` is 0 until the manifest arrives."""
-
-    done: int
-    total: int
-    index: int
-    problem: str = ""
-
-
 class SnapshotFetcher:
     """Fetches snapshots into the node's data directory, one at a time.
 
@@ -104,54 +94,45 @@ class SnapshotFetcher:
         self._rng = rng or random.Random()
         self._observer = observer or NullSnapshotObserver()
         self._limiter = RateLimiter(self._options.bytes_per_second, 4 * MIB)
-        self._busy = False
-        self._problem = ""
         self.received = 0  # Total bytes received by this fetcher.
         self._incoming: StagingArea | None = None
         self._max_done_bytes = 0  # The highest number of bytes of this snapshot staged so far.
         self._has_advanced = False  # Whether the current stream has exceeded that number.
-        self._is_manifest_accepted = False  # Whether the source confirmed the manifest and `check` accepted it.
+        self._is_manifest_accepted = False  # Whether the source confirmed the manifest and this node accepted it.
 
-    @property
-    def progress(self) -> FetchProgress | None:
-        """The progress of the current fetch, or None if no fetch is running."""
+    def progress(self) -> tuple[int, int]:
+        """Return the staged and the total bytes of the current fetch. Both are 0 until it has a manifest."""
         incoming = self._incoming
-        if incoming is None:
-            return None
-        manifest = incoming.manifest
-        if manifest is None:
-            return FetchProgress(0, 0, 0, self._problem)
-        return FetchProgress(incoming.done_bytes, total_bytes(manifest), manifest.index, self._problem)
+        if incoming is None or incoming.manifest is None:
+            return 0, 0
+        return incoming.done_bytes, total_bytes(incoming.manifest)
 
     async def close(self) -> None:
         """Stop the worker threads. No fetch may be running."""
         await self.worker.close()
 
-    async def fetch(
-        self, source: SnapshotSource, check: Callable[[pb.SnapshotManifest], None] = lambda manifest: None
-    ) -> FetchedSnapshot:
+    async def fetch(self, source: SnapshotSource) -> FetchedSnapshot:
         """Fetch the source's snapshot into a new database directory, resuming an earlier fetch if possible.
 
-        The call may be cancelled. After a failure, the next fetch reuses the data in `incoming/`. `check` may
-        raise SnapshotRefused to decline a valid manifest.
+        The call may be cancelled. After a failure, the next fetch reuses the data in `incoming/`.
 
         Raises:
-            SnapshotRefused: The snapshot is invalid or was declined. Nothing was changed.
+            SnapshotRefused: The snapshot is invalid or already installed. Nothing was changed.
             SnapshotTooLarge: There is not enough free disk space.
             SnapshotUnavailable: The source did not deliver the snapshot.
             InstallError: The node's `database` file is invalid.
             OSError: This node's disk failed.
         """
-        if self._busy:
+        if self._incoming is not None:
             raise RuntimeError("a snapshot fetch is already in progress")
-        self._busy = True
         self._is_manifest_accepted = False
-        incoming = self._make_incoming()
+        self._incoming = incoming = StagingArea(
+            self._directory / "incoming", self.files, self.worker, self._limiter, self._options.sync_bytes
+        )
         try:
-            self._incoming = incoming
             begin = asyncio.get_running_loop().time()
             await incoming.load()
-            await self._fetch(source, check, incoming)
+            await self._fetch(source, incoming)
             fetched = await self._finish(incoming)
             self._observer.snapshot_done("fetched", asyncio.get_running_loop().time() - begin)
             return fetched
@@ -168,20 +149,12 @@ class SnapshotFetcher:
                 with suppress(OSError):  # If the resume point cannot be saved, the bytes are fetched again.
                     await incoming.close()
             finally:
-                self._busy = False
                 self._incoming = None
-                self._problem = ""
                 self._observer.snapshot_progress(0, 0)
-
-    def _make_incoming(self) -> StagingArea:
-        folder = self._directory / "incoming"
-        return StagingArea(folder, self.files, self.worker, self._limiter, self._options.sync_bytes)
 
     # ---- transfer ------------------------------------------------------------------------------------
 
-    async def _fetch(
-        self, source: SnapshotSource, check: Callable[[pb.SnapshotManifest], None], incoming: StagingArea
-    ) -> None:
+    async def _fetch(self, source: SnapshotSource, incoming: StagingArea) -> None:
         """Open streams, retrying with backoff, until the snapshot is complete."""
         failures = 0
         changed = False
@@ -190,36 +163,33 @@ class SnapshotFetcher:
             self._has_advanced = False
             try:
                 async with aclosing(source.open(incoming.request())) as stream:
-                    if not await self._receive(stream, check, incoming):
+                    if not await self._receive(stream, incoming):
                         if not changed:
                             changed = True
                             continue
                         raise SourceFailed("the source offers a different snapshot on every request")
-                    self._problem = "the stream ended before the snapshot was complete"
+                    problem = "the stream ended before the snapshot was complete"
             except (SourceFailed, BadChunk) as error:
-                self._problem = str(error)
+                problem = str(error)
                 if isinstance(error, SourceFailed) and error.final:
-                    raise SnapshotUnavailable(self._problem) from error
+                    raise SnapshotUnavailable(problem) from error
             if incoming.is_complete and self._is_manifest_accepted:
                 break
             changed = False
             failures = 1 if self._has_advanced else failures + 1
-            log.warning("snapshot transfer failed (attempt %d): %s", failures, self._problem)
+            log.warning("snapshot transfer failed (attempt %d): %s", failures, problem)
             if failures >= self._options.attempts:
-                raise SnapshotUnavailable(f"gave up after {failures} attempts: {self._problem}")
+                raise SnapshotUnavailable(f"gave up after {failures} attempts: {problem}")
             low, high = self._options.backoff_seconds
             await asyncio.sleep(self._rng.uniform(low, min(high, 2 * low * 2**failures)))
 
-    async def _receive(
-        self, stream: _Stream, check: Callable[[pb.SnapshotManifest], None], incoming: StagingArea
-    ) -> bool:
+    async def _receive(self, stream: _Stream, incoming: StagingArea) -> bool:
         """Write the data of one stream. Returns False if the source has a new snapshot that must be requested."""
         chunk = await _next_chunk(stream, self._options.manifest_seconds)
         if chunk is None or chunk.WhichOneof("kind") != "manifest":
             raise BadChunk("the stream does not begin with a manifest")
         manifest = chunk.manifest
         check_manifest(manifest)
-        check(manifest)
         await self._check_local_state(manifest, incoming)
         previous = incoming.manifest
         if previous is None or previous.snapshot_id != manifest.snapshot_id:

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 import google_crc32c
+from raftstorage.node.engine.types import Checkpoint
 from raftstorage.node.snapshots.files import (
     SYSTEM_FILES,
     FileChecksums,
@@ -26,13 +27,7 @@ from raftstorage.node.snapshots.files import (
     remove_tree,
 )
 from raftstorage.node.snapshots.rate_limit import RateLimiter
-from raftstorage.node.snapshots.types import (
-    FORMAT,
-    CheckpointInfo,
-    NullSnapshotObserver,
-    SnapshotError,
-    SnapshotObserver,
-)
+from raftstorage.node.snapshots.types import FORMAT, NullSnapshotObserver, SnapshotError, SnapshotObserver
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.util.futures import wait_shielded
 
@@ -107,7 +102,7 @@ class SnapshotStore:
     def __init__(
         self,
         directory: Path,
-        checkpoint: Callable[[Path], Awaitable[CheckpointInfo]],
+        checkpoint: Callable[[Path], Awaitable[Checkpoint]],
         *,
         floor: Callable[[], int] = lambda: 0,
         applied: Callable[[], int] = lambda: 0,

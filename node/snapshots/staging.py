@@ -21,7 +21,6 @@ from pathlib import Path
 import google_crc32c
 from google.protobuf.message import DecodeError
 from raftstorage.node.snapshots.files import (
-    CHECKSUM_JOB_BYTES,
     SnapshotFiles,
     Worker,
     extend_checksum,
@@ -73,7 +72,7 @@ class StagingArea:
         self._files_directory = directory / "files"
         self._files = files
         self._worker = worker
-        self._limiter = limiter
+        self._extend_checksum = partial(extend_checksum, worker, limiter, files)
         self._sync_bytes = sync_bytes
         self._staged: dict[str, _StagedFile] = {}
         self._open: tuple[_StagedFile, int] | None = None
@@ -190,18 +189,6 @@ class StagingArea:
             if staged.file.size == 0:
                 await self._worker.run(partial(self._make_empty, path))
                 staged.complete = True
-
-    async def _extend_checksum(self, descriptor: int, offset: int, end: int, crc: int) -> tuple[int, int]:
-        """Run `extend_checksum` in the worker, in rate-limited steps."""
-        while offset < end:
-            until = min(end, offset + CHECKSUM_JOB_BYTES)
-            await self._limiter.wait(until - offset)
-            offset, crc = await self._worker.run(
-                partial(extend_checksum, self._files, descriptor, offset, until, crc)
-            )
-            if offset < until:
-                break
-        return offset, crc
 
     async def _verify_complete_file(self, staged: _StagedFile) -> None:
         """Read a fully received file back from the disk, and verify its checksum."""

@@ -46,17 +46,6 @@ class SnapshotUnavailable(SnapshotError):
     """The source did not deliver the snapshot. The message gives the most recent failure."""
 
 
-class CheckpointInfo(Protocol):
-    """Describes a checkpoint: the index and term of its last log entry, and the membership at that entry."""
-
-    @property
-    def index(self) -> int: ...
-    @property
-    def term(self) -> int: ...
-    @property
-    def membership(self) -> bytes: ...
-
-
 class SnapshotSource(Protocol):
     """The source that a snapshot is fetched from: a peer over gRPC, or a fake in tests."""
 

@@ -348,9 +348,6 @@ class Coordinator:
                     self._resume(txn, now)
                 return
 
-    def allocate_oids(self, count: int, reply: Reply, min_oid: int = 0) -> None:
-        self.oids.allocate(count, reply, min_oid)
-
     @property
     def waiting_count(self) -> int:
         """The number of votes and commits that are waiting for a lock."""
@@ -553,11 +550,8 @@ class Coordinator:
         queue = self._locks.wait_queues.get(oid, ())
         waiting = self._waiting.total.charged.items
         if waiting >= self._limits.max_waiting or len(queue) >= self._limits.max_waiting_per_object:
-            txn.reply(
-                pb.Event(
-                    failure=contention_failure("too many transactions are waiting for", oid, retry_after_ms=100)
-                )
-            )
+            error = contention_failure("too many transactions are waiting for", oid, retry_after_ms=100)
+            txn.reply(pb.Event(failure=error))
             return False
         txn.waiting_since = txn.waiting_since or now
         self._waiting[txn.transaction_id] = txn

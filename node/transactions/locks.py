@@ -146,11 +146,8 @@ class LockTable:
             return [self.writers[oid]]
         if readers := self.readers.get(oid):
             return list(readers)
-        return (
-            [self.coarse_holder.transaction_id]
-            if self.coarse_holder is not None and self.coarse_holder.accesses(oid)
-            else []
-        )
+        coarse = self.coarse_holder
+        return [coarse.transaction_id] if coarse is not None and coarse.accesses(oid) else []
 
     def remove_waiter(self, txn: PendingTransaction) -> None:
         """Remove a transaction from the wait queue that it is in."""

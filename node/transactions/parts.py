@@ -443,11 +443,8 @@ class PartAssembler:
         now: float,
     ) -> pb.Failure | None:
         """Parse a part with `parse` and store it. Returns a failure if it is rejected, otherwise None."""
-        if number == 0:
-            self.drop(owner, transaction_id)
-            full = self._begin(owner, transaction_id)
-            if full is not None:
-                return full
+        if number == 0 and (full := self._restart(owner, transaction_id)) is not None:
+            return full
         assembly = self._owners.get(owner, {}).get(transaction_id)
         if assembly is None:
             return _parts_missing()
@@ -497,11 +494,8 @@ class PartAssembler:
         self, owner: object, transaction_id: bytes, number: int, rejection: pb.Failure, now: float
     ) -> pb.Failure:
         """Reject a transaction because part `number` cannot be accepted, and return the failure to send."""
-        if number == 0:
-            self.drop(owner, transaction_id)
-            full = self._begin(owner, transaction_id)
-            if full is not None:
-                return full
+        if number == 0 and (full := self._restart(owner, transaction_id)) is not None:
+            return full
         assembly = self._owners.get(owner, {}).get(transaction_id)
         if assembly is None:
             return rejection
@@ -549,7 +543,8 @@ class PartAssembler:
         for owned in self._owners.values():
             yield from owned.values()
 
-    def _begin(self, owner: object, transaction_id: bytes) -> pb.Failure | None:
+    def _restart(self, owner: object, transaction_id: bytes) -> pb.Failure | None:
+        self.drop(owner, transaction_id)
         owned = self._owners.setdefault(owner, {})
         if len(owned) >= MAX_ASSEMBLIES_PER_SESSION:
             rejected_id = next((each for each, assembly in owned.items() if assembly.rejection is not None), None)

@@ -166,10 +166,6 @@ class PendingTable(dict[bytes, PendingTransaction]):
         self._by_owner: dict[object, UsageCounter] = {}
 
     @property
-    def amount(self) -> Amount:
-        return self.total.amount()
-
-    @property
     def owner_count(self) -> int:
         """The number of owners that have at least one transaction in the table."""
         return len(self._by_owner)

@@ -138,7 +138,7 @@ class UploadScheduler:
         """Queue a validated chunk. A chunk without data only queries the upload's progress."""
         data = request.data  # every access to the field copies the bytes
         if not data:
-            reply(self._progress_event(request.upload_id))
+            reply(_blob_stored(request.upload_id, self._engine.blobs.upload_size(request.upload_id) or 0))
             return
         chunk = _Chunk(owner, request.upload_id, request.offset, data, [reply], len(data))
         self._waiting.setdefault(owner, deque()).append(chunk)
@@ -328,9 +328,6 @@ class UploadScheduler:
             usage.remove(chunk.size)
             if not usage.items:
                 del self._usage_by_owner[chunk.owner]
-
-    def _progress_event(self, upload_id: bytes) -> pb.Event:
-        return _blob_stored(upload_id, self._engine.blobs.upload_size(upload_id) or 0)
 
     def _now_ms(self) -> int:
         return int(self._wall_clock() * 1000)

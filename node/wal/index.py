@@ -61,11 +61,6 @@ class EntryIndex:
         """The index and term of the last compacted entry."""
         return self._base
 
-    @property
-    def cached_bytes(self) -> int:
-        """The approximate memory that the cached entries use."""
-        return self._recent_bytes
-
     def last_index(self) -> int:
         """Return the index of the last entry, or the base index if the log is empty."""
         return self._last

@@ -75,7 +75,7 @@ class FaultInjector:
                     self._world.after(fault.seconds, partial(self._network.max_packet_bytes.pop, node.name, 0))
             case "slow the ticks of":  # a deposed leader then takes longer to step down
                 for node in (each for each in nodes if each.up):
-                    set_tick = partial(setattr, node.driver, "_tick_seconds")
+                    set_tick = partial(setattr, node.driver, "tick_seconds")
                     set_tick(node.tick_seconds * fault.number)
                     self._world.after(fault.seconds, partial(set_tick, node.tick_seconds))
             case "hang the disk of":

@@ -142,9 +142,7 @@ class CatalogAdmin:
                 )
             if membership.level < DATABASES_LEVEL:
                 raise _refusal("a member of the cluster is too old for named databases: upgrade all nodes")
-            if self._driver.membership.level < QUOTAS_LEVEL and (
-                command.create.quota or command.HasField("set_quota")
-            ):
+            if membership.level < QUOTAS_LEVEL and (command.create.quota or command.HasField("set_quota")):
                 raise _refusal("a member of the cluster is too old for quotas: upgrade all nodes")
             self._check_catalog(command)
             warnings = self._check_clients(request, caller)
@@ -269,13 +267,9 @@ def _build_command(request: pb.ChangeDatabasesRequest) -> CatalogCommand:
         case "create":
             raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "the request names too many databases")
         case "rename":
-            command.rename.CopyFrom(
-                CatalogCommand.Rename(name=request.rename.name, new_name=request.rename.new_name)
-            )
+            command.rename.name, command.rename.new_name = request.rename.name, request.rename.new_name
         case "set_quota":
-            command.set_quota.CopyFrom(
-                CatalogCommand.SetQuota(name=request.set_quota.name, quota=request.set_quota.quota)
-            )
+            command.set_quota.name, command.set_quota.quota = request.set_quota.name, request.set_quota.quota
         case "initial_restore" if request.initial_restore in InitialRestore.values():
             command.initial_restore = request.initial_restore  # type: ignore[assignment]
         case "drop":

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
-from raftstorage.node.datadir.identity import NodeIdentity, is_instance
+from raftstorage.node.datadir.identity import NodeIdentity, is_valid_id
 from raftstorage.node.engine.catalog import DatabaseRow
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import OperationInterrupted, PackedError
@@ -55,14 +55,6 @@ BARRIER_TIMEOUT_SECONDS = 2.0
 MAX_SHOWN_LENGTH = 100
 
 
-class VerifyError(Exception):
-    """A verification cannot run or continue. Carries the gRPC status code and the reason."""
-
-    def __init__(self, code: grpc.StatusCode, reason: str) -> None:
-        super().__init__(reason)
-        self.code = code
-
-
 class Verifier:
     """Reads a whole database in short time slices and reports corruption. Runs one verification at a time."""
 
@@ -72,10 +64,10 @@ class Verifier:
     async def reports(self, engine: Engine, request: pb.VerifyRequest) -> AsyncIterator[pb.VerifyReport]:
         """Verify the database and yield progress reports, the last of which has `done` set.
 
-        Raises VerifyError if the verification cannot run or is interrupted.
+        Raises AdminError if the verification cannot run or is interrupted.
         """
         if self._busy:
-            raise VerifyError(
+            raise AdminError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "a verification is already running on this node; wait for it to finish",
             )
@@ -86,7 +78,7 @@ class Verifier:
                 async for report in self._run(engine, verification):
                     yield report
             except OperationInterrupted:
-                raise VerifyError(
+                raise AdminError(
                     grpc.StatusCode.UNAVAILABLE,
                     "the database was packed or replaced during the verification; start again",
                 ) from None
@@ -96,21 +88,21 @@ class Verifier:
     def _begin(self, engine: Engine, request: pb.VerifyRequest) -> DatabaseScan:
         tid = request.tid or engine.last_tid
         if len(tid) != 8:
-            raise VerifyError(grpc.StatusCode.INVALID_ARGUMENT, "a tid must have 8 bytes")
+            raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "a tid must have 8 bytes")
         if tid > engine.last_tid:
-            raise VerifyError(
+            raise AdminError(
                 grpc.StatusCode.UNAVAILABLE, f"this node only has transactions up to {engine.last_tid.hex()}"
             )
         if engine.pack.collect and not engine.pack.is_collected:
             # Verification must wait until the pack has identified all garbage. Until then, nodes that have applied
             # different entries of the pack see different objects.
-            raise VerifyError(
+            raise AdminError(
                 grpc.StatusCode.UNAVAILABLE, "a pack is collecting garbage; try again when that phase has finished"
             )
         try:
             return engine.start_verification(tid, request.references)
         except PackedError as error:
-            raise VerifyError(
+            raise AdminError(
                 grpc.StatusCode.FAILED_PRECONDITION, f"the database is packed to {error.packed_tid.hex()}"
             ) from None
 
@@ -204,7 +196,6 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._verifier = Verifier()
         self._catalog = CatalogAdmin(driver, identity.cluster_id, sources.services)
         self._started = time.monotonic()
-        self._software = SOFTWARE_VERSION
 
     async def Status(self, request: pb.StatusRequest, context: Any) -> pb.StatusReply:  # noqa: N802 - generated name
         driver, caller = self._driver, CALLER.get()
@@ -219,7 +210,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         clock = self._sources.clock()
         packing = self._catalog.pack_state(row)
         reply = pb.StatusReply(
-            version=self._software,
+            version=SOFTWARE_VERSION,
             protocol_version=self._versions.protocol[1],
             cluster_id=self._identity.cluster_id,
             node_id=driver.node_id,
@@ -268,11 +259,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             database=row.name,
             databases=self._catalog.describe_all(caller) if request.databases else (),
         )
-        if service is not None and not caller.is_scoped:
-            tier = tier_status(driver.databases, service.shared.tier_reader)
-            if tier is not None:
-                reply.tier.CopyFrom(tier)
         if service is not None:
+            if not caller.is_scoped and (tier := tier_status(driver.databases, service.shared.tier_reader)):
+                reply.tier.CopyFrom(tier)
             reply.holds.extend(service.clients.holds())
             reply.contended.extend(service.clients.contended())
             reply.fallback_names.extend(sanitize_text(name) for name in service.fallback_names())
@@ -338,7 +327,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             async for report in self._verifier.reports(self._driver.databases.engines[row.number], request):
                 report.database = row.name
                 yield report
-        except VerifyError as error:
+        except AdminError as error:
             await context.abort(error.code, str(error))
 
     async def Clients(self, request: pb.ClientsRequest, context: Any) -> pb.ClientsReply:  # noqa: N802
@@ -493,7 +482,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def _join(self, request: pb.JoinRequest) -> pb.JoinReply:
         self._require_leader()
         _check_address(request.address)
-        if not is_instance(request.instance):
+        if not is_valid_id(request.instance):
             reason = "the directory id (`instance`) must be 32 lower-case hexadecimal digits"
             raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, reason)
         oldest, newest = request.min_protocol_version or request.protocol_version, request.protocol_version
@@ -550,9 +539,7 @@ async def _await_or_abort(work: Awaitable[T], context: Any) -> T:
         return await work
     except AdminError as error:
         status, reason = error.code, str(error)
-    except NoSuchMember as error:
-        status, reason = code.NOT_FOUND, str(error)
-    except LookupError as error:
+    except LookupError as error:  # includes NoSuchMember
         status, reason = code.NOT_FOUND, str(error.args[0])
     except (NotLeader, MembershipError) as error:
         status, reason = code.FAILED_PRECONDITION, str(error)

@@ -161,16 +161,8 @@ class ReadScheduler:
         if self._parked.reaches(MAX_PARKED):
             reply(failure_event(pb.BUSY, "too many reads are waiting for this replica to catch up"))
         else:
-            parked = _ParkedRead(
-                at_least,
-                next(self._order),
-                now() + CATCH_UP_TIMEOUT_SECONDS,
-                find,
-                request,
-                reply,
-                can_respond,
-                request.ByteSize(),
-            )
+            order, deadline = next(self._order), now() + CATCH_UP_TIMEOUT_SECONDS
+            parked = _ParkedRead(at_least, order, deadline, find, request, reply, can_respond, request.ByteSize())
             heapq.heappush(self.waiting, parked)
             self._by_deadline.append(parked)
             self._parked.add(parked.size)
@@ -227,16 +219,12 @@ class ReadScheduler:
             if parked.request is not None and not parked.due:
                 parked.request = None
                 given_up = True
-                parked.reply(self._lagging())
+                last = self._engine.last_tid.hex()
+                message = f"this replica has not applied the requested tid yet; its last tid is {last}"
+                parked.reply(failure_event(pb.LAGGING, message))
         if given_up:
             self.waiting = [parked for parked in self.waiting if parked.request is not None]
             heapq.heapify(self.waiting)
-
-    def _lagging(self) -> pb.Event:
-        return failure_event(
-            pb.LAGGING,
-            f"this replica has not applied the requested tid yet; its last tid is {self._engine.last_tid.hex()}",
-        )
 
     def _serve(self, find: Find, request: Any, reply: Reply) -> asyncio.Future[None] | None:
         try:
@@ -311,22 +299,14 @@ class ReadBarriers:
             self._respond(responder)
             return
         if self._usage.charged.items >= MAX_BARRIERS or len(session.tasks) >= MAX_BARRIERS_PER_SESSION:
-            responder(
-                failure_event(
-                    pb.BUSY,
-                    f"too many read barriers are pending: {len(session.tasks)} in this session, "
-                    f"{self._usage.items} in total",
-                )
-            )
+            counts = f"{len(session.tasks)} in this session, {self._usage.items} in total"
+            responder(failure_event(pb.BUSY, f"too many read barriers are pending: {counts}"))
             return
         self._usage.add(BARRIER_BYTES)
         task = asyncio.create_task(self._wait(responder))
         session.tasks.add(task)
         task.add_done_callback(session.tasks.discard)
-        task.add_done_callback(self._done)
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        self._usage.remove(BARRIER_BYTES)
+        task.add_done_callback(lambda task: self._usage.remove(BARRIER_BYTES))
 
     async def _wait(self, responder: Responder) -> None:
         try:

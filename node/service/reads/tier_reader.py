@@ -14,10 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.replica.admission import Amount
+from raftstorage.node.service.session import ClientSession
 from raftstorage.proto.stores.interface import Missing, Store, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.tier import owner_key
@@ -48,16 +48,6 @@ Done = Callable[[bytes | StoreError], None]
 Run = Callable[[Callable[[], bytes | StoreError], Done], None]
 
 
-class Client(Protocol):
-    """The part of `ClientSession` that limits how much is read for one client."""
-
-    closed: bool
-
-    @property
-    def queued(self) -> Amount: ...
-    def can_queue_responses(self) -> bool: ...
-
-
 class Overloaded(Unavailable):
     """Too many reads are waiting. This says nothing about the health of the store."""
 
@@ -71,7 +61,7 @@ class _Read:
     key: str
     offset: int
     size: int
-    client: Client | None
+    client: ClientSession | None
     done: Done | None  # None once the read has had its result
     may_be_empty: bool
     timer: asyncio.TimerHandle = field(init=False)
@@ -146,12 +136,19 @@ class TierReader:
         self._run = run or self._workers.run
         self._waiting: dict[_Read, None] = {}  # in the order of arrival
         self._running: dict[_Read, None] = {}  # includes reads that have timed out and still occupy a thread
-        self._waiting_by_client: Counter[Client | None] = Counter()
+        self._waiting_by_client: Counter[ClientSession | None] = Counter()
         self._retry: asyncio.TimerHandle | None = None
         self._next_log_time = -math.inf
 
     def read(
-        self, key: str, offset: int, size: int, client: Client | None, done: Done, *, may_be_empty: bool = False
+        self,
+        key: str,
+        offset: int,
+        size: int,
+        client: ClientSession | None,
+        done: Done,
+        *,
+        may_be_empty: bool = False,
     ) -> None:
         """Read up to `size` bytes of an object, and call `done` once, even if the store hangs.
 
@@ -177,7 +174,7 @@ class TierReader:
 
     def _start_reads(self) -> None:
         """Start the oldest waiting reads whose clients have room for the responses."""
-        running_bytes: Counter[Client | None] = Counter()
+        running_bytes: Counter[ClientSession | None] = Counter()
         for read in self._running:
             running_bytes[read.client] += 0 if read.done is None else read.size
         for read in list(self._waiting):

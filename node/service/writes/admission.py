@@ -151,9 +151,8 @@ class AdmissionControl:
 
     def _current_load(self, responder: Responder) -> Load:
         held, session = self._coordinator.voted, responder.session
-        others = Amount(
-            session.writes.items - 1, session.writes.bytes - responder.size
-        )  # Exclude the request that is being admitted.
+        # Exclude the request that is being admitted.
+        others = Amount(session.writes.items - 1, session.writes.bytes - responder.size)
         return Load(
             self._driver.backlog,
             others,
@@ -163,7 +162,7 @@ class AdmissionControl:
             max(1, held.owner_count),
             self._disk_state(),
             self.database_backlog if self._voted.is_shared else NOTHING,
-            held.amount if self._voted.is_shared else NOTHING,
+            held.total.amount() if self._voted.is_shared else NOTHING,
         )
 
     def retry_after_ms(self) -> int:

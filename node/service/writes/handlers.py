@@ -226,7 +226,7 @@ class WriteHandlers:
         if request.min_oid >= min(self._driver.engine.state.oid_limit, RESERVED_RANGE_START):
             responder.reject(failure(pb.INVALID, f"oid {request.min_oid:#x} is beyond this database's limit"))
         elif is_reserved or not self._admission.reject_write(responder):
-            self._coordinator.allocate_oids(request.count, responder, request.min_oid)
+            self._coordinator.oids.allocate(request.count, responder, request.min_oid)
 
     def blob_chunk(self, request: pb.BlobChunk, responder: Responder) -> None:
         limit = self._limits.max_blob_bytes

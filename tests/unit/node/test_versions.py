@@ -16,13 +16,11 @@ from raftstorage.node.main import EXIT_OPTIONS, main
 from raftstorage.node.options import OptionError, parse_versions
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
 from raftstorage.node.versions import (
-    DISK,
     FEATURE_LEVEL,
     PROTOCOL,
     VERSIONS,
     Versions,
     check_join_compatibility,
-    cluster_level,
 )
 from raftstorage.node.wal import Wal, WalError
 from raftstorage.node.wal import format as wal_format
@@ -54,12 +52,6 @@ def test_version_ranges_in_handshakes_and_messages() -> None:
     assert supported_range(3, 0) == (3, 3)
     assert supported_range(3, 2) == (2, 3)
     assert (format_range((1, 1)), format_range((1, 3))) == ("1", "1 to 3")
-
-
-def test_the_cluster_feature_level_is_the_lowest_of_its_members() -> None:
-    assert cluster_level([3, 1, 2]) == 1
-    assert cluster_level([3, 0, 2]) == 0, "an unknown member level must give level 0"
-    assert cluster_level([]) == 0
 
 
 def test_join_compatibility() -> None:
@@ -117,11 +109,10 @@ def test_pretend_versions_is_hidden_from_the_help(capsys: pytest.CaptureFixture[
     assert not (tmp_path / "node").exists()
 
 
-def test_the_listed_disk_formats_match_the_readers_and_writers() -> None:
-    assert DISK["directory"].writes == identity.FORMAT
-    assert DISK["log"].writes == wal_format.FORMAT
-    assert DISK["database"].writes == schema.FORMAT
-    assert all(each.writes in each.reads for each in DISK.values())
+def test_the_documented_versions_match_the_code() -> None:
+    formats = " | ".join(f"1 to {module.FORMAT}" for module in (identity, wal_format, schema))
+    page = Path(__file__).parents[3] / "docs" / "reference" / "versions.md"
+    assert f"| {FEATURE_LEVEL} | {PROTOCOL[1]} | {formats} |" in page.read_text()
     assert negotiate_version(PROTOCOL, PROTOCOL) == PROTOCOL[1]
 
 

@@ -18,9 +18,9 @@ from raftstorage.node.datadir.disk_space import (
     SpaceGauge,
     SpaceLevel,
     TransferPolicy,
-    check_and_measure,
     default_reserve,
     disk_usage,
+    measure_and_ensure_ballast,
 )
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 
@@ -242,14 +242,15 @@ def test_a_measurement_failure_is_logged_once(caplog: pytest.LogCaptureFixture) 
 @pytest.mark.parametrize("removed", ["all", "lock", "replaced"])
 def test_a_removed_directory_stops_the_node(tmp_path: Path, removed: str) -> None:
     directory = NodeDirectory.open(tmp_path / "node")
-    assert check_and_measure(directory).total > 0
+    measure = partial(measure_and_ensure_ballast, directory, lambda: 0)
+    assert measure().total > 0
     if removed == "lock":
         (directory.path / "lock").unlink()
     else:
         shutil.rmtree(directory.path)
     if removed == "replaced":
         NodeDirectory.open(directory.path).close()
-    watcher = DiskWatcher(partial(check_and_measure, directory), 0, dict, lambda node: asyncio.sleep(0))
+    watcher = DiskWatcher(measure, 0, dict, lambda node: asyncio.sleep(0))
     with pytest.raises(DirectoryError, match="was moved or removed"):
         asyncio.run(watcher.run())
     directory.close()

@@ -66,6 +66,6 @@ def test_a_requested_skip_discards_the_leaders_block():
     node = Node()
     node.oids(1)
     node.apply()
-    node.coordinator.allocate_oids(1, lambda event: None, FAR)
+    node.coordinator.oids.allocate(1, lambda event: None, FAR)
     node.apply()
     assert int.from_bytes(node.oids(1)[0].oids.first) == FAR + 1

@@ -113,7 +113,7 @@ def test_the_lower_id_waits_for_the_answer_to_its_own_hello() -> None:
             await own.write(manual.hello())
             await until(lambda: node.transport.is_connected(2))
             link = node.transport._links[2]
-            assert link.dialled and link.preferred
+            assert link.dialled
             assert not reading.done()
             call.cancel()  # like a peer that has accepted the lower id's hello
             await own.write(manual.heartbeat(5))
@@ -140,7 +140,7 @@ def test_the_lower_id_accepts_the_other_stream_when_its_own_gets_no_response(
             await own.write(manual.hello())
             assert await call.read() is EOF
             assert await call.code() is grpc.StatusCode.OK
-            assert node.transport._links[2].preferred
+            assert node.transport._links[2].dialled
             assert len(node.accepted) == 2
 
     run(work())
@@ -205,7 +205,7 @@ def test_the_lower_id_dials_again_when_the_others_stream_ends(monkeypatch: pytes
             call.cancel()
             own = await manual.dialled()
             await own.write(manual.hello())
-            await until(lambda: any(link.preferred for link in node.transport._links.values()))
+            await until(lambda: any(link.dialled for link in node.transport._links.values()))
 
     run(work())
 
@@ -244,7 +244,7 @@ def test_the_higher_id_cancels_its_dial_in_favour_of_the_lower_ids() -> None:
             await own.gone.wait()
             node.send(1, 2)
             assert (await call.read()).messages[0].context == 2
-            assert node.transport._links[1].preferred and len(node.accepted) == 1
+            assert not node.transport._links[1].dialled and len(node.accepted) == 1
             assert node.transport.problems() == [], (
                 "replacing a duplicate stream must not be reported as a problem"
             )
@@ -262,7 +262,7 @@ def test_the_lower_ids_stream_replaces_the_higher_ids() -> None:
             call = await manual.dial()
             await manual.answered(call)
             await own.gone.wait()
-            assert node.transport._links[1].preferred
+            assert not node.transport._links[1].dialled
             assert node.transport.problems() == []
 
     run(work())
@@ -293,7 +293,7 @@ def test_simultaneous_dials_settle_on_one_stream() -> None:
             await two.reaches(one, 1001)
             ends = one.transport._links[2], two.transport._links[1]
             assert ends[0].dialled != ends[1].dialled
-            assert ends[0].preferred == ends[1].preferred
+            assert ends[0].dialled != ends[1].dialled
             assert len(one.accepted) + len(two.accepted) == before
 
     run(work())

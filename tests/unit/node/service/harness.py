@@ -17,7 +17,8 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, NotLeader, Role, RoleChange
 from raftstorage.node.replica.admission import AdmissionLimits, Amount, PendingIO
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.service.storage import SessionLimits, StorageService
+from raftstorage.node.service.storage import StorageService
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import PARTS_LEVEL, PROTOCOL_VERSION, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import open_channel

@@ -13,7 +13,8 @@ from typing import Any
 import grpc
 import pytest
 from raftstorage.node.service.admin import service as admin
-from raftstorage.node.service.admin.service import Verifier, VerifyError
+from raftstorage.node.service.admin.errors import AdminError
+from raftstorage.node.service.admin.service import Verifier
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2
 
@@ -49,7 +50,7 @@ async def reports(verifier: Verifier, engine: MemoryEngine, **request: Any) -> l
 
 
 async def refused(verifier: Verifier, engine: MemoryEngine, **request: Any) -> tuple[grpc.StatusCode, str]:
-    with pytest.raises(VerifyError) as caught:
+    with pytest.raises(AdminError) as caught:
         await reports(verifier, engine, **request)
     return caught.value.code, str(caught.value)
 
@@ -128,7 +129,7 @@ async def test_a_concurrent_pack_interrupts_verification(engine: MemoryEngine, e
     await anext(first)
     pack = storage_pb2.PackCommand(pack_id=b"p" * 16, tid=p64(500))
     feed(engine, storage_pb2.Command(pack=pack).SerializeToString())
-    with pytest.raises(VerifyError, match="start again"):
+    with pytest.raises(AdminError, match="start again"):
         async for _ in first:
             pass
     assert (await reports(verifier, engine))[-1].done

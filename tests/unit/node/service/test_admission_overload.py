@@ -14,7 +14,7 @@ from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import MAX_RETRY_MS, MIN_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.node.service import storage
 from raftstorage.node.service.reads import scheduler as reads
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.transactions import oids as node_oids
 from raftstorage.proto import storage_pb2 as pb
 

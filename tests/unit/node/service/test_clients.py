@@ -8,7 +8,7 @@ import logging
 import grpc
 import pytest
 from raftstorage.node.rpc.auth import Caller
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import Client, oid, world

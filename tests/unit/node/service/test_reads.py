@@ -9,7 +9,7 @@ import pytest
 from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.replica.driver_cluster import until

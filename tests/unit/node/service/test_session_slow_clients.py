@@ -11,7 +11,7 @@ from raftstorage.client.cluster.session import Stream
 from raftstorage.node.rpc import server
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import Client, World, run, world

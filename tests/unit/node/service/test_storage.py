@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.driver import LeadershipLost
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import CLUSTER, ROOT, oid, run, world

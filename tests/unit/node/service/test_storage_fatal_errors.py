@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 from raftstorage.node.engine.types import EngineError
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 

@@ -8,7 +8,7 @@ import pytest
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import AdmissionLimits, Amount
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine

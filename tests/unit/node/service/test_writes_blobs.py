@@ -15,7 +15,7 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service.session import ClientSession, splice_blob_piece
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.transactions.uploads import (
     IDLE_TIMEOUT_MS,
     MAX_PER_SESSION,

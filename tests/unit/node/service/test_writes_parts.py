@@ -15,7 +15,7 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.engine import apply
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service import validation
-from raftstorage.node.service.storage import SessionLimits
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.transactions import conflict_check, fragment_writer
 from raftstorage.proto import INTERLEAVED_LEVEL, MAX_PART_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb

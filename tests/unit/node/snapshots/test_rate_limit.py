@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftstorage.node.snapshots.rate_limit import TokenBucket
+from raftstorage.node.snapshots.rate_limit import RateLimiter
 
 
 def test_burst_passes_immediately_and_the_rest_at_the_rate() -> None:
-    bucket = TokenBucket(100, 50)
+    bucket = RateLimiter(100, 50)
     assert bucket.take(50, now=0) == 0
     assert bucket.take(100, now=0) == 1.0
     assert bucket.take(100, now=0) == 2.0
@@ -18,19 +18,19 @@ def test_burst_passes_immediately_and_the_rest_at_the_rate() -> None:
 
 
 def test_idle_time_earns_at_most_the_burst() -> None:
-    bucket = TokenBucket(100, 50)
+    bucket = RateLimiter(100, 50)
     bucket.take(50, now=0)
     assert bucket.take(50, now=1000) == 0
     assert bucket.take(50, now=1000) == 0.5
 
 
 def test_zero_rate_means_no_limit() -> None:
-    bucket = TokenBucket(0, 0)
+    bucket = RateLimiter(0, 0)
     assert [bucket.take(1 << 40, now=0) for _ in range(3)] == [0, 0, 0]
 
 
 def test_clock_going_backwards_earns_no_tokens() -> None:
-    bucket = TokenBucket(100, 50)
+    bucket = RateLimiter(100, 50)
     bucket.take(50, now=10)
     assert bucket.take(100, now=0) == 1.0
     assert bucket.take(100, now=10) == 2.0
@@ -39,7 +39,7 @@ def test_clock_going_backwards_earns_no_tokens() -> None:
 @pytest.mark.parametrize(("rate", "burst"), [(-1, 0), (1, -1)])
 def test_invalid_arguments_are_rejected(rate: float, burst: float) -> None:
     with pytest.raises(ValueError):
-        TokenBucket(rate, burst)
+        RateLimiter(rate, burst)
 
 
 @given(
@@ -49,7 +49,7 @@ def test_invalid_arguments_are_rejected(rate: float, burst: float) -> None:
 )
 def test_throughput_never_exceeds_rate_plus_burst(rate: int, burst: int, takes: list[tuple[int, int]]) -> None:
     """A caller that waits as instructed never sends more than the rate allows, plus the burst and one request."""
-    bucket = TokenBucket(rate, burst)
+    bucket = RateLimiter(rate, burst)
     now = 0.0
     sent = 0
     for amount, pause in takes:

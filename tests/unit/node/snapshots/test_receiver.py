@@ -48,24 +48,22 @@ def test_fetched_snapshot_survives_a_power_loss(disk: ModelDisk) -> None:
 
 def test_progress_is_reported(disk: ModelDisk) -> None:
     fetching = fetcher(disk)
-    found = []
+    found, interruptions = [], iter([True])
 
     def observe(number: int, chunk: pb.SnapshotChunk) -> Iterable[pb.SnapshotChunk]:
-        found.append(fetching.progress)
-        if number == 6 and not any(each and each.problem for each in found):
+        found.append(fetching.progress())
+        if number == 6 and next(interruptions, False):
             raise SourceFailed("the cable is cut")
         return [chunk]
 
-    assert fetching.progress is None
+    assert fetching.progress() == (0, 0)
     run(fetching.fetch(Source(always=observe)))
-    assert fetching.progress is None
-    done_counts = [each.done for each in found if each is not None]
+    assert fetching.progress() == (0, 0) and not list(interruptions)
+    done_counts = [done for done, _ in found]
     assert (
         done_counts == sorted(done_counts) and done_counts[-1] == TOTAL - len(CONTENTS["MANIFEST-000005"]) % CHUNK
     )
-    assert {each.total for each in found if each is not None} == {0, TOTAL}
-    assert {each.problem for each in found if each is not None} == {"", "the cable is cut"}
-    assert found[-1] is not None and found[-1].index == 9
+    assert {total for _, total in found} == {0, TOTAL}
 
 
 def test_interrupted_stream_resumes_without_refetching(disk: ModelDisk) -> None:
@@ -241,7 +239,7 @@ def test_a_fetch_can_be_cancelled_at_any_chunk(disk: ModelDisk, number: int) -> 
         source._always = cancel
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert source.streams == 0 and disk.open_files() == 0 and fetching.progress is None
+        assert source.streams == 0 and disk.open_files() == 0 and fetching.progress() == (0, 0)
         source = Source()
         check_fetched(disk, await fetching.fetch(source))
         assert source.sent == TOTAL - sum(each.bytes for each in source.requests[0].have)
@@ -281,7 +279,7 @@ def test_fetch_respects_the_rate_limit(disk: ModelDisk) -> None:
         burst = 4 << 20
         options = FetchOptions(bytes_per_second=8 << 20, reserve_bytes=0)
         fetching = fetcher(disk, options=options)
-        fetching._limiter._bucket.take(burst, begin)  # Use up the burst allowance.
+        fetching._limiter.take(burst, begin)  # Use up the burst allowance.
         await fetching.fetch(Source(content))
         return loop.time() - begin
 

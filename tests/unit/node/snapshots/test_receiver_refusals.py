@@ -20,7 +20,6 @@ from tests.unit.node.snapshots.sources import (
     Source,
     breaks_at,
     check_fetched,
-    check_finished,
     fetcher,
     manifest_of,
     run,
@@ -89,21 +88,6 @@ def test_staged_data_counts_as_available_space(disk: ModelDisk) -> None:
         run(fetcher(disk).fetch(Source(always=breaks_at(12, final=True))))
     disk.free = TOTAL - 1050
     check_fetched(disk, run(fetcher(disk).fetch(Source())))
-
-
-def test_check_is_applied_to_every_stream(disk: ModelDisk) -> None:
-    """By the time an interrupted fetch opens its next stream, the node may have caught up through the log."""
-    calls = []
-
-    def check(manifest: pb.SnapshotManifest) -> None:
-        calls.append(manifest.index)
-        if len(calls) == 2:
-            raise SnapshotRefused("entry 9 is committed here")
-
-    with pytest.raises(SnapshotRefused, match="committed here"):
-        run(fetcher(disk).fetch(Source(always=breaks_at(3)), check))
-    assert calls == [9, 9]
-    check_finished(disk)
 
 
 def test_already_installed_snapshot_is_refused(disk: ModelDisk) -> None:

@@ -284,7 +284,7 @@ class CommitMachine(RuleBasedStateMachine):
                 self.given |= given
 
         if self.nodes[number].ready:
-            self.nodes[number].coordinator.allocate_oids(count, reply)
+            self.nodes[number].coordinator.oids.allocate(count, reply)
 
     def answered(self, reply: Reply, response: pb.Event) -> None:
         txn, kind, reason = reply.txn, response.WhichOneof("kind"), response.failure.reason

@@ -86,5 +86,5 @@ class Node:
 
     def oids(self, count: int) -> list[pb.Event]:
         responses: list[pb.Event] = []
-        self.coordinator.allocate_oids(count, responses.append)
+        self.coordinator.oids.allocate(count, responses.append)
         return responses

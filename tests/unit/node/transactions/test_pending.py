@@ -37,7 +37,7 @@ def test_usage_is_counted_per_owner() -> None:
                 held.clear()
                 plain.clear()
             assert list(held) == list(plain)
-            assert held.amount == Amount(len(plain), sum(size for _, size in plain.values()))
+            assert held.total.amount() == Amount(len(plain), sum(size for _, size in plain.values()))
             assert held.owner_count == len({owner for owner, _ in plain.values()})
             for one in "ab":
                 mine = [size for owner, size in plain.values() if owner == one]

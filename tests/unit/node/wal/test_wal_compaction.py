@@ -335,11 +335,11 @@ def test_compacted_entries_are_evicted_as_new_entries_arrive() -> None:
     index = EntryIndex(1 << 20)
     location = RecordLocation(1, 0, 100)
     index.publish([(entry(at, 1, 100), location) for at in range(1, 101)])
-    whole = index.cached_bytes
+    whole = index._recent_bytes
     index.compact(90)
     for at in range(101, 120):
         index.publish([(entry(at, 1, 100), location)])
-    assert index.cached_bytes == pytest.approx(whole * 29 / 100)  # 91 to 119
+    assert index._recent_bytes == pytest.approx(whole * 29 / 100)  # 91 to 119
     assert [found for _, found in index.locate(91, 120, 1 << 20)] == [entry(at, 1, 100) for at in range(91, 120)]
     index.publish([(entry(95, 2, 100), location)])  # a leader of a new term replaces the rest
     assert [found.term for _, found in index.locate(94, 96, 1 << 20)] == [1, 2]
