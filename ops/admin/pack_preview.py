@@ -18,7 +18,7 @@ from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.inspection.pickle_reader import summarize
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.records import references, unwrap
 from raftstorage.proto.tids import Z64, format_tid_time, next_tid
 from raftstorage.proto.util.text import format_count, format_size
@@ -86,7 +86,7 @@ def preview_pack(addresses: str, tid: bytes, collect: bool | None, timeout: floa
         preview = PackPreview(collect=not gc_marker.is_or_was_marked(cluster) if collect is None else collect)
         if tid < storage.lastPack():
             return preview
-        with ProgressBars().track_bytes("reading", storage.getSize()) as advance:
+        with track_bytes("reading", storage.getSize()) as advance:
             live = _count_old_revisions(storage.iterator(None, tid), preview, advance)
         if not live and not preview.removed_records:
             return preview

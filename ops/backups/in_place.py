@@ -21,7 +21,7 @@ from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, Reques
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
 from raftstorage.ops.connect.ancestry import compare_restore_point
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_items
 from raftstorage.proto import IN_PLACE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
@@ -118,7 +118,7 @@ def _plan(source: RestorePoint, target: Cluster) -> RestorePlan:
     plan = RestorePlan(source, target)  # created first, so that it notices a rollback during the proof
     _require_ancestor(source, target)
     total = target.read(Call("size", pb.Size())).size.objects
-    with ProgressBars().track_items("comparing", "objects", total) as advance:
+    with track_items("comparing", "objects", total) as advance:
         plan.compare(advance)
     return plan
 

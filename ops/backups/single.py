@@ -17,7 +17,7 @@ from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.restore import run_test_restore
 from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes, track_count
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import format_count, format_size
@@ -84,7 +84,7 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
 
 
 def verify_archive(archive: Archive) -> Outcome:
-    with ProgressBars().track_bytes("verifying", _estimate_bytes(archive)) as advance:
+    with track_bytes("verifying", _estimate_bytes(archive)) as advance:
         problems = verify.verify(archive, advance)
     return Outcome({"problems": problems}, "\n".join(problems) or "the backup is intact", int(bool(problems)))
 
@@ -163,6 +163,6 @@ def track_restore(archive: Archive, point: bytes) -> Iterator[Callable[[int, int
     """Show a progress bar, and yield the `on_progress` function for a restore up to `point`."""
     # The total is an upper bound, because `point` may be in the middle of the last segment.
     total = sum(part.transactions for part in archive.manifest.restore_chain(point))
-    with ProgressBars().track_count("restoring", "transactions") as update:
+    with track_count("restoring", "transactions") as update:
         update(0, total)
         yield lambda transactions, _: update(transactions, total)

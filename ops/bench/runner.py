@@ -26,7 +26,7 @@ from raftstorage.ops.bench.zeo import zeo_server
 from raftstorage.ops.drills.checker import percentile
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError, require_node
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_items
 from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.util.files import sync
 from raftstorage.proto.util.text import format_count
@@ -151,7 +151,7 @@ def run(
         for target in targets:
             populate(target)
         total = rounds * len(jobs) * len(targets)
-        advance = stack.enter_context(ProgressBars().track_items("measuring", "runs", total))
+        advance = stack.enter_context(track_items("measuring", "runs", total))
         for number in range(rounds):
             result.syncs += sync_latencies(base)
             # Each round starts with another system, because a system is slowed by the writes of the previous one.

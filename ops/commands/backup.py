@@ -23,7 +23,7 @@ from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.commands import backup_all
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes, track_count
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from typer.core import TyperGroup
 
@@ -134,7 +134,7 @@ def make(
         archive, from_, wait_timeout, keep=rules, require_existing=require_existing, expected_every=expected
     ) as run:
         try:
-            with ProgressBars().track_bytes("backing up", run.estimate_initial_bytes()) as moved:
+            with track_bytes("backing up", run.estimate_initial_bytes()) as moved:
                 done = run.run(moved)
         except FilesLost as error:
             print_progress(error.progress)
@@ -248,7 +248,7 @@ def prune(
         _print_outcome(single.describe_preview(prune_module.preview(single.open_archive(place), rules)), as_json)
     else:
         archive = single.open_archive(place)
-        with ProgressBars().track_count("pruning", "segments") as update:
+        with track_count("pruning", "segments") as update:
             prune_module.prune(archive, rules, on_progress=update)
         list_(place, as_json)
 

@@ -23,7 +23,7 @@ from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.repair import FileCheck
 from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_count
 from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error, report_pass
 from raftstorage.proto.addresses import join_database
@@ -263,7 +263,7 @@ def prune(backups: BackupSet, keep: Retention, *, dry_run: bool, as_json: bool) 
             )
         if dry_run:
             return single.describe_preview(backups.preview(cut, entries[member.id], keep, keep_from))
-        with ProgressBars().track_count(f"pruning {member.name}", "segments") as update:
+        with track_count(f"pruning {member.name}", "segments") as update:
             backups.prune(cut, entries[member.id], keep, keep_from=keep_from, on_progress=update)
         return single.list_points(archive, as_json=as_json)
 

@@ -16,7 +16,7 @@ from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, durati
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, require_existing
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes, track_count
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.ops.supervision import report_pass, report_progress
 from raftstorage.ops.tier.cluster import TierCluster
@@ -154,7 +154,7 @@ def offload(
 @contextmanager
 def _track_pass(title: str) -> Iterator[Callable[[PassResult], None]]:
     shown = 0
-    with ProgressBars().track_bytes(title, None) as advance:
+    with track_bytes(title, None) as advance:
 
         def on_progress(result: PassResult) -> None:
             nonlocal shown
@@ -193,7 +193,7 @@ def _print_list(lines: Sequence[str]) -> None:
 
 
 def _verify(cluster: Cluster, store: Store, read: bool) -> Verification:
-    with ProgressBars().track_count("verifying", "blobs") as update:
+    with track_count("verifying", "blobs") as update:
         return verify_store(
             TierCluster(cluster), store, read=read, on_progress=lambda done: update(done.blobs, done.total_blobs)
         )
@@ -277,7 +277,7 @@ def repair(
                 err=True,
             )
         archives = _open_backups(backup, cluster, defects, wait_timeout)
-        with ProgressBars().track_count("repairing", "blobs") as update:
+        with track_count("repairing", "blobs") as update:
             for done, each in enumerate(defects, 1):
                 is_repaired = repair_blob(
                     store, each.blob, archives.get(each.blob.key.folder, []), dry_run=dry_run

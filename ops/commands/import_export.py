@@ -21,7 +21,6 @@ from raftstorage.ops.arguments.options import (
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError, require_zodb
-from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto.tids import TIME_FORMAT_HELP, Z64, parse_point_in_time
@@ -87,8 +86,7 @@ def import_(
 
     check_addresses(to)
     with open_source(source, blob_dir) as endpoint, ClusterEndpoint(to, wait_timeout) as cluster:
-        bars = ProgressBars()
-        outcome = copy(endpoint, cluster, bars, current_only=current, verify=verify, same_database=same_database)
+        outcome = copy(endpoint, cluster, current_only=current, verify=verify, same_database=same_database)
     if names := ", ".join(map(repr, sorted(outcome.referenced_databases))):
         outcome.notes.append(
             f"this database refers to objects in other databases: {names}. "
@@ -147,9 +145,8 @@ def export(
         open_target(target, blob_dir) as endpoint,
     ):
         first = resolve_point(cluster.storage, since, accepts_now=False) if since else Z64
-        bars = ProgressBars()
         outcome = copy(
-            cluster, endpoint, bars, current_only=current, verify=verify, same_database=same_database, since=first
+            cluster, endpoint, current_only=current, verify=verify, same_database=same_database, since=first
         )
     _print_result(outcome, "exported", as_json)
 

@@ -37,7 +37,7 @@ from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
 from raftstorage.ops.inspection.revert_target import RevertTarget
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
@@ -111,7 +111,7 @@ def revert(
         def run(connection: Connection) -> tuple[dict[str, Any], str]:
             target = RevertTarget(connection, past, path)
             # The search for shared objects reads the whole database.
-            with ProgressBars().track_items("reading", "objects", len(db.storage)) as advance:
+            with track_items("reading", "objects", len(db.storage)) as advance:
                 plan = plan_revert(
                     connection,
                     past,
@@ -130,7 +130,7 @@ def revert(
             report["warnings"] = _find_warnings(connection, plan)
             listing = describe_shared(connection, plan)
             if not dry_run and not is_refused:
-                with ProgressBars().track_items("reverting", "objects", len(plan.changed)) as advance:
+                with track_items("reverting", "objects", len(plan.changed)) as advance:
                     reverted = apply_plan(connection, past, plan, advance)
                 if target.is_detached:
                     target.attach(reverted)

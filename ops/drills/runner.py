@@ -27,7 +27,7 @@ from raftstorage.ops.drills.target import DrillTarget, Fault, transfer_leadershi
 from raftstorage.ops.drills.workload import Readers, Writers, clear_database, prepare_database, read_marks
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError, require_node
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_items
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 from raftstorage.proto.util.text import format_count
 from transaction.interfaces import TransientError
@@ -126,7 +126,7 @@ class DrillSession:
         begun = time.monotonic()
         self._writers.wait_commits(begun, max(COMMITS_BETWEEN_STEPS, self._load.writers))
         faults: list[InjectedFault] = []
-        with ProgressBars().track_items(drill.name, "rounds", drill.times) as advance:
+        with track_items(drill.name, "rounds", drill.times) as advance:
             for _ in range(drill.times):
                 self._run_round(drill, faults)
                 advance()

@@ -35,7 +35,7 @@ from raftstorage.ops.drills.workload import (
 )
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError, require_node
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_count
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as storage_pb
@@ -281,7 +281,7 @@ def run(
         context = SoakContext(cluster, writer_group, log, begun, begun + minutes * 60)
         with (
             Sampler(cluster, pids, lambda: len(writer_group.acks)) as sampler,
-            ProgressBars().track_count("soak", "seconds") as update,
+            track_count("soak", "seconds") as update,
         ):
             ended = _run_hooks(context, sampler, [writer_group, reader_group], hooks, update)
         for hook in hooks:

@@ -52,32 +52,28 @@ class TerminalProgress(Progress):
         super().advance(task_id, advance)
 
 
-class ProgressBars:
-    """Creates a progress bar for each phase of a command."""
+@contextmanager
+def track_bytes(title: str, total: int | None) -> Iterator[Callable[[int], object]]:
+    """Show a bar, and yield a function that advances it by a byte count. `total` is an estimate or None."""
+    columns = DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn()
+    with TerminalProgress(*columns) as progress:
+        task = progress.add_task(title, total=total)
+        yield lambda count: progress.advance(task, count)
 
-    def __init__(self, console: Console | None = None) -> None:
-        self._console = console
 
-    @contextmanager
-    def track_bytes(self, title: str, total: int | None) -> Iterator[Callable[[int], object]]:
-        """Show a bar, and yield a function that advances it by a byte count. `total` is an estimate or None."""
-        columns = DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn()
-        with TerminalProgress(*columns, console=self._console) as progress:
-            task = progress.add_task(title, total=total)
-            yield lambda count: progress.advance(task, count)
+@contextmanager
+def track_count(title: str, unit: str) -> Iterator[Callable[[int, int], object]]:
+    """Show a bar, and yield a function that sets the number of completed items and their total."""
+    columns = MofNCompleteColumn(), TextColumn(unit), TimeRemainingColumn()
+    with TerminalProgress(*columns) as progress:
+        task = progress.add_task(title, total=None)
+        yield lambda done, total: progress.update(task, completed=done, total=total)
 
-    @contextmanager
-    def track_count(self, title: str, unit: str) -> Iterator[Callable[[int, int], object]]:
-        """Show a bar, and yield a function that sets the number of completed items and their total."""
-        columns = MofNCompleteColumn(), TextColumn(unit), TimeRemainingColumn()
-        with TerminalProgress(*columns, console=self._console) as progress:
-            task = progress.add_task(title, total=None)
-            yield lambda done, total: progress.update(task, completed=done, total=total)
 
-    @contextmanager
-    def track_items(self, title: str, unit: str, total: int) -> Iterator[Callable[[], object]]:
-        """Show a bar, and yield a function that advances it by one item. The bar stops at `total`."""
-        with self.track_count(title, unit) as update:
-            update(0, total)
-            done = itertools.count(1)
-            yield lambda: update(min(next(done), total), total)
+@contextmanager
+def track_items(title: str, unit: str, total: int) -> Iterator[Callable[[], object]]:
+    """Show a bar, and yield a function that advances it by one item. The bar stops at `total`."""
+    with track_count(title, unit) as update:
+        update(0, total)
+        done = itertools.count(1)
+        yield lambda: update(min(next(done), total), total)

@@ -20,7 +20,7 @@ from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import Ancestry, Position, compare_epochs
 from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
@@ -108,7 +108,6 @@ class CopyResult:
 def copy(
     source: Endpoint,
     target: Target,
-    bars: ProgressBars,
     *,
     current_only: bool = False,
     verify: bool | None = None,
@@ -162,7 +161,7 @@ def copy(
     position = cluster.position()
     if outcome.resumed_after != Z64:
         check = ResumeCheck(source, target, outcome.resumed_after, position, current_only=current_only)
-        check.run(bars, same_database=same_database, since=since)
+        check.run(same_database=same_database, since=since)
         outcome.notes += check.notes
         outcome.missing_blobs += check.missing_blobs
         outcome.lacks_garbage = check.lacks_garbage
@@ -187,10 +186,10 @@ def copy(
             )
         target.store_periods(source, outcome.last)
         if start <= outcome.last:
-            _copy_transactions(source, target, start, outcome, bars, current_only)
+            _copy_transactions(source, target, start, outcome, current_only)
             while (last := source.consistent_tid(outcome.last)) > outcome.last:
                 following, outcome.last = next_tid(outcome.last), last
-                _copy_transactions(source, target, following, outcome, bars, current_only)
+                _copy_transactions(source, target, following, outcome, current_only)
         if isinstance(source, BackupEndpoint):
             skip_issued_oids(source.archive, target.storage.cluster)
         target.end_copy()  # also without new transactions: an earlier run may have been interrupted just here
@@ -199,7 +198,7 @@ def copy(
             # The new transactions may need objects of earlier runs, and so may the next run's transactions.
             outcome.lacks_garbage, verify = True, verify is not False
         if verify is not False and (verify or start <= outcome.last):
-            _verify(source, target, since if verify else start, outcome, bars, current_only)
+            _verify(source, target, since if verify else start, outcome, current_only)
     if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue
         outcome.notes.append(
             f"clients before 0.3.0 cannot see the keep-garbage mark of {target.name}, and their packs may delete "
@@ -236,16 +235,16 @@ def _value_errors_as_failures() -> Iterator[None]:
 
 
 def _copy_transactions(
-    source: Endpoint, target: Target, start: bytes, outcome: CopyResult, bars: ProgressBars, current_only: bool
+    source: Endpoint, target: Target, start: bytes, outcome: CopyResult, current_only: bool
 ) -> None:
     transactions = source.transactions(start, outcome.last)
     is_target_empty = outcome.resumed_after == Z64 and not outcome.copied.transactions
     if current_only:
         # Copy deletions too, because an earlier run may have copied objects that have since been deleted.
-        current = _scan_current_revisions(source, outcome.last, bars)
+        current = _scan_current_revisions(source, outcome.last)
         transactions = current.filter(transactions, deletions=not is_target_empty)
     checked = _CheckedTransactions(source, transactions, outcome)
-    with bars.track_bytes("copying", source.size() if is_target_empty else None) as advance:
+    with track_bytes("copying", source.size() if is_target_empty else None) as advance:
         target.store_transactions(checked, source, lambda: advance(checked.mark_copied()))
     if checked.unknown:
         outcome.notes.append(
@@ -256,8 +255,8 @@ def _copy_transactions(
     outcome.notes += [str(each) for each in source.corruptions if each.harmless]
 
 
-def _scan_current_revisions(endpoint: Endpoint, last: bytes, bars: ProgressBars) -> CurrentRevisions:
-    with bars.track_bytes("finding current revisions", endpoint.size()) as advance:
+def _scan_current_revisions(endpoint: Endpoint, last: bytes) -> CurrentRevisions:
+    with track_bytes("finding current revisions", endpoint.size()) as advance:
         return CurrentRevisions(
             endpoint.transactions(Z64, last), lambda each: advance(sum(len(r.data or b"") for r in each))
         )
@@ -345,17 +344,15 @@ def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes)
     return is_later and target.keeps_history and target.packed_tid() == Z64
 
 
-def _verify(
-    source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResult, bars: ProgressBars, current_only: bool
-) -> None:
+def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResult, current_only: bool) -> None:
     mine, theirs = (side.transactions(start, outcome.last) for side in (source, target))
     if current_only:
         # Records copied by an earlier run may since have been replaced, so compare only current records on both
         # sides.
-        mine = _scan_current_revisions(source, outcome.last, bars).filter(mine)
-        theirs = _scan_current_revisions(target, outcome.last, bars).filter(theirs)
+        mine = _scan_current_revisions(source, outcome.last).filter(mine)
+        theirs = _scan_current_revisions(target, outcome.last).filter(theirs)
     size = source.size() if start == Z64 or outcome.resumed_after == Z64 else outcome.copied.bytes
-    with bars.track_bytes("comparing", size) as advance:
+    with track_bytes("comparing", size) as advance:
         try:
             outcome.compared = compare(Side(source, mine), Side(target, theirs), advance)
         except DatabasesDiffer as error:

@@ -15,7 +15,7 @@ from typing import Any
 from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
 from raftstorage.ops.connect.ancestry import find_in_cluster
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
@@ -56,7 +56,7 @@ class ResumeCheck:
         self.missing_blobs: list[RevisionId] = []
         self.lacks_garbage = False
 
-    def run(self, bars: ProgressBars, *, same_database: bool, since: bytes) -> None:
+    def run(self, *, same_database: bool, since: bytes) -> None:
         """Raise CommandError, with exit code 2, unless the copy can continue.
 
         With `same_database`, the sides need no common transaction, as long as packs explain all missing records.
@@ -75,7 +75,7 @@ class ResumeCheck:
         if receipt is not None and self._may_lack_garbage(receipt):
             is_proven = False
         if not is_proven:
-            with bars.track_bytes("comparing with the earlier copy", target.size()) as advance:
+            with track_bytes("comparing with the earlier copy", target.size()) as advance:
                 if equal or _has_common_tid(source.transactions(Z64, tid), target.transactions(Z64, tid)):
                     has_beginning = _is_packed(first) and since == Z64
                     self._compare(Z64 if first is None or has_beginning else first.tid, tid, advance)
@@ -92,7 +92,7 @@ class ResumeCheck:
             if next(self._find_missing_blobs(lambda _: None), None):
                 self.notes.append(f"earlier blobs were not checked: {target.name} was opened without blobs")
         elif self._is_export or not is_proven:
-            with bars.track_bytes("checking blobs", target.size()) as advance:
+            with track_bytes("checking blobs", target.size()) as advance:
                 self._require_missing_in_source(self._find_missing_blobs(advance))
         elif receipt is not None:
             self._require_missing_in_source(receipt.missing_blobs)

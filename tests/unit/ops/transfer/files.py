@@ -8,11 +8,9 @@ from typing import Any
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.transfer.copy import CopyResult, copy
 from raftstorage.ops.transfer.datafs_writer import open_target
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
-from rich.console import Console
 from ZODB.FileStorage import FileIterator, FileStorage
 
 
@@ -96,7 +94,7 @@ def run_import(
 ) -> CopyResult:
     """Do what `raftstorage import` does."""
     with open_source(str(source), blob_dir) as endpoint, ClusterEndpoint(db_address, wait_timeout) as cluster:
-        return copy(endpoint, cluster, ProgressBars(Console(quiet=True)), **options)
+        return copy(endpoint, cluster, **options)
 
 
 def run_export(
@@ -113,4 +111,4 @@ def run_export(
         ClusterEndpoint(db_address, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
         open_target(str(target), blob_dir) as endpoint,
     ):
-        return copy(cluster, endpoint, ProgressBars(Console(quiet=True)), **options)
+        return copy(cluster, endpoint, **options)

@@ -13,10 +13,8 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import ProgressBars
 from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, FileEndpoint
-from rich.console import Console
 from ZODB.FileStorage import FileIterator, FileStorage
 from ZODB.FileStorage.format import DATA_HDR_LEN
 from ZODB.serialize import referencesf
@@ -315,7 +313,7 @@ def test_a_transaction_being_written_is_not_corruption(
     path.write_bytes(begun if then == "finished" else begun + bytes(20) + b"more of it" * 9)
     with FileEndpoint(path, None) as source, ClusterEndpoint(db_address, 30.0) as target:
         path.write_bytes(later[:at] if then == "aborted" else later)
-        outcome = copy.copy(source, target, ProgressBars(Console(quiet=True)))
+        outcome = copy.copy(source, target)
     assert outcome.problems == []
     assert "unfinished transaction" in outcome.notes[0]
     assert stored() == original
