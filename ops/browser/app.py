@@ -22,16 +22,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from flask import Flask, Response, redirect, render_template, request, url_for
-from raftstorage.client.cluster.times import resolve_point
+from flask import Flask, Response, render_template
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
 from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.tids import parse_oid, parse_tid
 
 from .source import NotFound, ReferenceIndex, Source
-from .views import BlobPages, HistoryPages, ObjectPages, ReferencePages
+from .views import HistoryPages, ObjectPages, ReferencePages
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -72,10 +70,10 @@ def create_app(source: Source) -> Flask:
         ("/object/<oid>", objects.object),
         ("/object/<oid>/history", history.history),
         ("/object/<oid>/references", references.references),
-        ("/blob/<oid>/<tid>", BlobPages(source).blob),
+        ("/blob/<oid>/<tid>", objects.blob),
         ("/transactions", history.transactions),
         ("/transactions/<tid>", history.transaction),
-        ("/go", JumpPage(source).go),
+        ("/go", objects.go),
         ("/style.css", style),
     ):
         app.add_url_rule(rule, page.__name__, page, methods=["GET"])
@@ -83,28 +81,6 @@ def create_app(source: Source) -> Flask:
         app.register_error_handler(error, render_error)
     app.register_error_handler(404, render_not_found)
     return app
-
-
-class JumpPage:
-    """Handles the "go" box in the navigation bar."""
-
-    def __init__(self, source: Source) -> None:
-        self._source = source
-
-    def go(self) -> Any:
-        """Redirect to the page for the oid, tid or time that the user typed."""
-        words = request.args.get("to", "").strip()
-        try:
-            tid = parse_tid(words)
-        except ValueError:
-            tid = None
-        if tid is not None and self._source.has_transaction(tid):
-            return redirect(url_for("transaction", tid=tid.hex()))
-        try:
-            oid = parse_oid(words)
-        except ValueError:
-            return redirect(url_for("transactions", until=resolve_point(self._source.storage, words).hex()))
-        return redirect(url_for("object", oid=f"{int.from_bytes(oid):x}"))
 
 
 def style() -> Response:

@@ -11,6 +11,7 @@ leaf), where the next leaf is optional. The leaves of a set contain only keys.
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -230,10 +231,14 @@ class Tree:
         found: Position = ()
         node = self._root
         while node.children:
-            number = _bisect(node.keys, lambda key: is_key_less(target, key))
+            # False sorts before True, so each bisection finds the first key that meets its condition.
+            number = bisect_left(node.keys, True, key=lambda key: is_key_less(target, key))
             found = (*found, number)
             node = self._load_child(node.children[number], len(found))
-        return (*found, _bisect(node.items[:: self._stride], lambda key: not is_key_less(key, target)))
+        return (
+            *found,
+            bisect_left(node.items[:: self._stride], True, key=lambda key: not is_key_less(key, target)),
+        )
 
     def first_key(self) -> Any:
         return next((item.key for item in self.items()), None)
@@ -265,18 +270,6 @@ def _round_estimate(number: int) -> int:
     """Round to two significant digits, so that an estimate does not look like an exact count."""
     unit: int = 10 ** max(0, len(str(number)) - 2)
     return round(number / unit) * unit
-
-
-def _bisect(keys: Sequence[Any], predicate: Callable[[Any], bool]) -> int:
-    """Return the index of the first key that satisfies `predicate`. All later keys must satisfy it too."""
-    low, high = 0, len(keys)
-    while low < high:
-        middle = (low + high) // 2
-        if predicate(keys[middle]):
-            high = middle
-        else:
-            low = middle + 1
-    return low
 
 
 class Contents(NamedTuple):

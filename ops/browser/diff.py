@@ -52,14 +52,8 @@ def diff_records(old: Sequence[RecordSummary | None], new: Sequence[RecordSummar
         return []
     comparator = Comparator()
     in_old, in_new = (get_elements(each.attributes, is_state=True) or () for each in (before, now))
-    return list(
-        islice(
-            chain(
-                _diff_values(before.items, now.items, "", comparator), _diff_by_key(in_old, in_new, "", comparator)
-            ),
-            MAX_CHANGES,
-        )
-    )
+    in_items = _diff_values(before.items, now.items, "", comparator)
+    return list(islice(chain(in_items, _diff_by_key(in_old, in_new, "", comparator)), MAX_CHANGES))
 
 
 def _merge_contents(records: Sequence[RecordSummary | None]) -> Contents:

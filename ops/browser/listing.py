@@ -14,7 +14,7 @@ from typing import Any
 from raftstorage.ops.inspection.pickle_reader import Reference
 
 from .btrees import Item, Position, Size, Tree
-from .render import RenderedValue
+from .render import RenderedValue, format_label
 from .search import parse_key
 from .snapshot import MAX_SUMMARIZED_BYTES, Snapshot, plain_attributes
 from .source import Revision
@@ -148,7 +148,7 @@ def build_table(
     rows = []
     for number, (part, position) in enumerate(zip(listing.elements, listing.positions, strict=True)):
         alone = location_url(location.descend(location.oid, (*location.element_path, *position), part.step))
-        row = Row(_format_key(part), renderer.render(part.value, part.step, alone))
+        row = Row(format_label(part), renderer.render(part.value, part.step, alone))
         row.url = row.value.url
         if columns:
             target = location.descend(bytes.fromhex(part.value.oid), (), part.step)
@@ -185,9 +185,3 @@ def _render_cells(
         shown.omitted = 0
         cells.append(shown)
     return cells
-
-
-def _format_key(part: Element) -> str:
-    if part.key is None:
-        return ""
-    return part.key if part.accessor != "[" and isinstance(part.key, str) else format_value(part.key)

@@ -72,12 +72,9 @@ class ValueRenderer:
                     "text", value[:MAX_TEXT_CHARS], omitted=max(0, len(value) - MAX_TEXT_CHARS), full_url=full_url
                 )
             case bytes():
-                left = max(0, len(value) - _MAX_SHOWN_BYTES)
+                text = format_value(value[:_MAX_SHOWN_BYTES], 4 * _MAX_SHOWN_BYTES)
                 return RenderedValue(
-                    "bytes",
-                    format_value(value[:_MAX_SHOWN_BYTES], 4 * _MAX_SHOWN_BYTES),
-                    omitted=left,
-                    full_url=full_url,
+                    "bytes", text, omitted=max(0, len(value) - _MAX_SHOWN_BYTES), full_url=full_url
                 )
             case datetime():
                 return RenderedValue("time", value.isoformat(" "), title="" if value.tzinfo else "no time zone")
@@ -109,7 +106,7 @@ class ValueRenderer:
         has_names = not isinstance(to_python(value), tuple | list) or isinstance(value, Pairs)
         shown = [
             (
-                _format_label(part) if has_names else "",
+                format_label(part) if has_names else "",
                 self.render(part.value, step + part.step, full_url, depth + 1),
             )
             for part in elements[:MAX_NESTED_ELEMENTS]
@@ -132,14 +129,10 @@ def _type_name(value: Any) -> str:
     return "dict" if isinstance(value, Pairs) else type(value).__name__
 
 
-def _format_label(part: Element) -> str:
-    return (
-        part.key
-        if part.accessor != "[" and isinstance(part.key, str)
-        else ""
-        if part.key is None
-        else format_value(part.key)
-    )
+def format_label(part: Element) -> str:
+    if part.key is None:
+        return ""
+    return part.key if part.accessor != "[" and isinstance(part.key, str) else format_value(part.key)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import tempfile
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import islice
@@ -60,20 +60,15 @@ def open_read_only(location: str, wait_timeout: float) -> Iterator[Any]:
     if location.startswith(MEMORY_LOCATION):
         raise ValueError(f"cannot browse {location}: an in-memory database is empty each time it is opened")
     if location.startswith(SCHEME):
-        storage = open_storage(location, {})
-        try:
+        with closing(open_storage(location, {})) as storage:
             yield storage
-        finally:
-            storage.close()
         return
     with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
         options: dict[str, Any] = {"read_only": True, "wait_timeout": wait_timeout, "blob_dir": blobs}
         open_there = partial(open_storage, options=options | {"warm_start": False})
         storage = open_there(location) if "://" in location else open_or_connect(location, open_there)
-        try:
+        with closing(storage):
             yield storage
-        finally:
-            storage.close()
 
 
 class Source:
@@ -162,9 +157,7 @@ class Source:
 
     def transactions(self, until: bytes, count: int, user: str = "") -> list[Any]:
         """Return the latest `count` transactions up to `until`, latest first, without their records."""
-        return list(
-            latest_transactions(self.storage, TransactionFilter(user=user, until=min(until, MAX_TID)), count)
-        )
+        return list(latest_transactions(self.storage, TransactionFilter(user, until=min(until, MAX_TID)), count))
 
     def has_transaction(self, tid: bytes) -> bool:
         return tid != Z64 and next(iter(self.storage.iterator(tid, tid)), None) is not None

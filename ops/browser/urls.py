@@ -100,22 +100,15 @@ def object_location(oid: bytes, way: Sequence[Crumb] = (), at: bytes | None = No
     return Location([Crumb(oid, (), "root" if oid == Z64 else "")], at)
 
 
-def parse_location(oid: bytes, crumbs: Sequence[str], at: bytes | None) -> Location:
-    """Build a location from the breadcrumbs in a URL. Invalid breadcrumbs are ignored."""
-    way = [crumb for crumb in map(_parse_crumb, crumbs[:_MAX_CRUMBS]) if crumb is not None]
-    if way and way[-1].oid == oid:
-        return Location(way, at)
-    return object_location(oid, (), at)
-
-
 def requested_location(oid: str, storage: object) -> Location:
     """Return the location that the current request names. Raises ValueError if the oid or time is invalid."""
-    at = request.args.get("at", "").strip()
     if not _HEX.fullmatch(oid):
         raise ValueError(f"invalid oid: {oid[:100]!r}")
-    return parse_location(
-        int(oid, 16).to_bytes(8), request.args.getlist("way"), resolve_point(storage, at) if at else None
-    )
+    time = request.args.get("at", "").strip()
+    target, at = int(oid, 16).to_bytes(8), resolve_point(storage, time) if time else None
+    crumbs = map(_parse_crumb, request.args.getlist("way")[:_MAX_CRUMBS])
+    way = [crumb for crumb in crumbs if crumb is not None]  # invalid breadcrumbs are ignored
+    return Location(way, at) if way and way[-1].oid == target else object_location(target, (), at)
 
 
 def requested_offset() -> int:

@@ -28,18 +28,10 @@ _MAX_INT_BITS = 8000
 
 
 def _decode_timezone(found: Any) -> timezone:
-    if (
-        isinstance(found, Instance)
-        and isinstance(found.arguments, tuple)
-        and _class_path(found) == "datetime.timezone"
-    ):
-        (offset, *_) = found.arguments
-        return timezone(to_python(offset))
+    match found:
+        case Instance(maker=Global("datetime.timezone"), arguments=tuple((offset, *_))):
+            return timezone(to_python(offset))
     raise ValueError("unsupported time zone type")
-
-
-def _decode_uuid(instance: Instance) -> UUID:
-    return UUID(int=get_attribute(instance.state, "int"))
 
 
 def _decode_zope_datetime(instance: Instance) -> datetime:
@@ -94,7 +86,7 @@ def to_python(value: Any) -> Any:
     path = _class_path(value)
     try:
         if path == "uuid.UUID":
-            return _decode_uuid(value)
+            return UUID(int=get_attribute(value.state, "int"))
         if path == "DateTime.DateTime.DateTime":
             return _decode_zope_datetime(value)
         if path in _DECODERS:
@@ -191,11 +183,9 @@ class LazyElements(Sequence[Element]):
         if isinstance(index, slice):
             return [self[number] for number in range(*index.indices(len(self)))]
         value = self._values[index]
-        return (
-            Element(self._accessor, *value)
-            if isinstance(self._values, Pairs)
-            else Element(self._accessor, index, value)
-        )
+        if isinstance(self._values, Pairs):
+            return Element(self._accessor, *value)
+        return Element(self._accessor, index, value)
 
 
 def get_elements(value: Any, *, is_state: bool = False) -> Sequence[Element] | None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from flask import abort, render_template, request, send_file, url_for
+from flask import abort, redirect, render_template, request, send_file, url_for
 from raftstorage.client.cluster.times import resolve_point
 from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.ops.inspection.log import decode_extension
@@ -150,35 +150,13 @@ def blob_context(source: Source, found: Revision) -> dict[str, Any]:
     return shown
 
 
-class BlobPages:
-    """Serves the contents of blobs. Each public method is a Flask view."""
-
-    def __init__(self, source: Source) -> None:
-        self._source = source
-
-    def blob(self, oid: str, tid: str) -> Any:
-        """Serve a blob as a download. An image can also be served inline, with the `view` parameter."""
-        path = self._source.blob(parse_oid(oid), parse_tid(tid))
-        with path.open("rb") as file:
-            kind = _image_type(file.read(16))
-        is_shown = "view" in request.args
-        if is_shown and kind is None:
-            abort(404)
-        return send_file(
-            path.resolve(),
-            mimetype=kind if is_shown else "application/octet-stream",
-            as_attachment=not is_shown,
-            download_name=f"blob-{parse_oid(oid).hex()}",
-        )
-
-
 def _image_type(begin: bytes) -> str | None:
     """Return the MIME type of an image from its first bytes, or None if the format is not supported."""
     return next((name for sign, name in _IMAGE_SIGNATURES.items() if begin.startswith(sign)), None)
 
 
 class ObjectPages:
-    """Shows the contents of objects. Each public method is a Flask view."""
+    """Shows the contents of objects and blobs. Each public method is a Flask view."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -211,6 +189,36 @@ class ObjectPages:
             address=lambda **query: location_url(location, **query),
             query=request.args,
         )
+
+    def blob(self, oid: str, tid: str) -> Any:
+        """Serve a blob as a download. An image can also be served inline, with the `view` parameter."""
+        path = self._source.blob(parse_oid(oid), parse_tid(tid))
+        with path.open("rb") as file:
+            kind = _image_type(file.read(16))
+        is_shown = "view" in request.args
+        if is_shown and kind is None:
+            abort(404)
+        return send_file(
+            path.resolve(),
+            mimetype=kind if is_shown else "application/octet-stream",
+            as_attachment=not is_shown,
+            download_name=f"blob-{parse_oid(oid).hex()}",
+        )
+
+    def go(self) -> Any:
+        """Redirect to the page for the oid, tid or time that the user typed in the navigation bar."""
+        words = request.args.get("to", "").strip()
+        try:
+            tid = parse_tid(words)
+        except ValueError:
+            tid = None
+        if tid is not None and self._source.has_transaction(tid):
+            return redirect(url_for("transaction", tid=tid.hex()))
+        try:
+            oid = parse_oid(words)
+        except ValueError:
+            return redirect(url_for("transactions", until=resolve_point(self._source.storage, words).hex()))
+        return redirect(url_for("object", oid=f"{int.from_bytes(oid):x}"))
 
     def _resolve_value(self, view: Snapshot, found: Revision, location: Location) -> tuple[Any, Listing | None]:
         """Return the value at `location`, and a listing of its elements (None for a scalar).
@@ -255,12 +263,11 @@ class ReferencePages:
         graph = self._reference_index.graph()
         view = Snapshot(self._source, self._source.latest_tid())
         holders = [] if graph is None else graph.referrers(location.oid)[requested_offset() :]
+        shown = [] if graph is None else self._describe_referrers(view, graph, location.oid, holders[:PAGE_SIZE])
         return render_template(
             "references.html",
             **header_context(location, view.find(location.oid), "references"),
-            holders=[]
-            if graph is None
-            else self._describe_referrers(view, graph, location.oid, holders[:PAGE_SIZE]),
+            holders=shown,
             is_read=graph is not None,
             loads=self._reference_index.loads,
             **pagination_urls(len(holders), "references", oid=oid, way=list(map(str, location.crumbs))),
@@ -277,15 +284,8 @@ class ReferencePages:
             step = view.step_between(location, holder, oid)
             owner = view.find(location.oid)
             if owner is not None and step is not None:
-                name = class_name(owner.record.class_name)
-                found.append(
-                    {
-                        "to": location_url(location),
-                        "way": location.as_expression(),
-                        "step": step,
-                        "class_name": name,
-                    }
-                )
+                name, way = class_name(owner.record.class_name), location.as_expression()
+                found.append({"to": location_url(location), "way": way, "step": step, "class_name": name})
         return found
 
 
