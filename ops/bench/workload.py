@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any, Literal
@@ -48,15 +49,6 @@ _PRELOADED_MODULES = [
     "relstorage.adapters.postgresql",
     "relstorage.storage",
 ]
-
-
-def populate_blobs(db: Any) -> None:
-    """Create the blobs for the read job."""
-    from ZODB.blob import Blob
-
-    for number in range(BLOB_COUNT):
-        with db.transaction() as connection:
-            connection.root()[f"blob-{number}"] = Blob(os.urandom(BLOB_BYTES))
 
 
 def write_blobs(connection: Any, seconds: float, start: Callable[[], object]) -> tuple[int, float, float]:
@@ -155,7 +147,9 @@ def open_database(target: Target, blob_dir: str | None = None) -> Iterator[Any]:
 
 
 def populate(target: Target) -> None:
-    """Create the objects that the jobs modify and load."""
+    """Create the objects and blobs that the jobs modify and load."""
+    from ZODB.blob import Blob
+
     with open_database(target) as db:
         with db.transaction() as connection:
             for client in range(MAX_CLIENTS):
@@ -174,7 +168,9 @@ def populate(target: Target) -> None:
         with db.transaction() as connection:
             connection.root()["oids"] = oids
     with tempfile.TemporaryDirectory(dir=target.directory) as blob_dir, open_database(target, blob_dir) as db:
-        populate_blobs(db)
+        for number in range(BLOB_COUNT):
+            with db.transaction() as connection:
+                connection.root()[f"blob-{number}"] = Blob(os.urandom(BLOB_BYTES))
 
 
 def measure(target: Target, job: Job) -> float:
@@ -225,25 +221,17 @@ def _run_client(
             manager = transaction.TransactionManager(explicit=True)
             manager.begin()
             connection = stack.enter_context(contextlib.closing(db.open(manager)))
+            start = partial(barrier.wait, _START_TIMEOUT_SECONDS)
             if blob_dir is None:
                 done = (_run_load_job if job.work == "load" else _run_commit_job)(connection, job, number, barrier)
+            elif job.work == "write blobs":
+                done = write_blobs(connection, job.seconds, start)
             else:
-                done = _run_blob_job(connection, Path(blob_dir), job, number, barrier)
+                done = read_blobs(connection, Path(blob_dir), job.seconds, number, start)
         results.put((*done, ""))
     except Exception as error:
         barrier.abort()
         results.put((0, 0.0, 0.0, traceback.format_exception_only(error)[-1].strip()))
-
-
-def _run_blob_job(
-    connection: Any, directory: Path, job: Job, number: int, barrier: Barrier
-) -> tuple[int, float, float]:
-    def start() -> None:
-        barrier.wait(_START_TIMEOUT_SECONDS)
-
-    if job.work == "write blobs":
-        return write_blobs(connection, job.seconds, start)
-    return read_blobs(connection, directory, job.seconds, number, start)
 
 
 def _run_commit_job(connection: Any, job: Job, number: int, barrier: Barrier) -> tuple[int, float, float]:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from raftstorage.ops.child import PARENT_VARIABLE
+from raftstorage.ops.child import spawn_module
 from raftstorage.ops.local import free_ports
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import split_address
@@ -37,19 +35,8 @@ def zeo_server(base: Path) -> Iterator[str]:
     configuration = directory / "zeo.conf"
     configuration.write_text(_ZEO_CONFIG.format(address=address, directory=directory), encoding="utf-8")
     with (directory / "server.log").open("wb") as log:
-        process = subprocess.Popen(
-            [
-                sys.executable,
-                "-m",
-                "raftstorage.ops.child",
-                "ZEO.runzeo",
-                *("-C", str(configuration)),
-            ],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            env=os.environ | {PARENT_VARIABLE: str(os.getpid())},
-            start_new_session=True,
+        process = spawn_module(
+            "ZEO.runzeo", "-C", str(configuration), stdin=subprocess.DEVNULL, stdout=log, stderr=log
         )
     try:
         _wait_listening(address, process)

@@ -7,20 +7,9 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Any, Protocol
+from typing import Any
 
 from raftstorage.ops.drills.objects import slot_name
-
-
-class Operation(Protocol):
-    """A completed client transaction. Times are in seconds on a clock that all processes share."""
-
-    @property
-    def client(self) -> int: ...
-    @property
-    def begun(self) -> float: ...
-    @property
-    def acknowledged(self) -> float: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +36,10 @@ class Read:
     begun: float
     acknowledged: float
     seen: Mapping[str, int]
+
+
+#: A completed client transaction. Its times are in seconds on a clock that all processes share.
+Operation = Ack | Read
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +75,6 @@ class Report:
         return not (self.lost or self.duplicated or self.misplaced) and self.acknowledged > 0
 
     def as_json(self) -> dict[str, Any]:
-        client, service = [g.client for g in self.gaps], [g.service for g in self.gaps]
         return {
             "ok": self.ok,
             "kills": self.kills,
@@ -96,17 +88,22 @@ class Report:
             "commits_retried": self.retries,
             "lost": list(self.lost[:100]),
             "doubled": list(self.duplicated[:100]),
-            "write_gap_seconds": {
-                "p50": round(percentile(client, 50), 4),
-                "max": round(max(client, default=0.0), 4),
-                "each": [round(gap, 4) for gap in client],
-            },
-            "service_gap_seconds": {
-                "p50": round(percentile(service, 50), 4),
-                "max": round(max(service, default=0.0), 4),
-                "each": [round(gap, 4) for gap in service],
-            },
+            "write_gap_seconds": gaps_as_json([gap.client for gap in self.gaps]),
+            "service_gap_seconds": gaps_as_json([gap.service for gap in self.gaps]),
         }
+
+    def describe_problems(self) -> list[str]:
+        """Describe the first ten lost, duplicated and misplaced commits."""
+        problems = {"lost": self.lost, "duplicated": self.duplicated, "wrong tid": self.misplaced}
+        return [f"{title}: {uid}" for title, uids in problems.items() for uid in uids[:10]]
+
+
+def gaps_as_json(seconds: Sequence[float]) -> dict[str, Any]:
+    return {
+        "p50": round(percentile(seconds, 50), 4),
+        "max": round(max(seconds, default=0.0), 4),
+        "each": [round(gap, 4) for gap in seconds],
+    }
 
 
 def percentile(values: Iterable[float], percent: float) -> float:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self
 
-from raftstorage.ops.child import PARENT_VARIABLE
+from raftstorage.ops.child import spawn_module
 from raftstorage.ops.drills.fault_injection import FULL, SLOW
 from raftstorage.ops.drills.proxy import Network
 from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
@@ -124,15 +122,8 @@ class FaultInjectionCluster(LocalCluster):
         option, child, module, *arguments = super().command(i)
         self.fault_directory(i).mkdir(exist_ok=True)
         proxy = self.network.start_proxy(_node_name(i), self.address(i))
-        return [
-            option,
-            child,
-            "raftstorage.ops.drills.fault_injection",
-            str(self.fault_directory(i)),
-            proxy,
-            module,
-            *arguments,
-        ]
+        wrapper = ["raftstorage.ops.drills.fault_injection", str(self.fault_directory(i)), proxy]
+        return [option, child, *wrapper, module, *arguments]
 
 
 class FaultInjectionSite(LocalSite):
@@ -251,13 +242,7 @@ class TwoSites:
 
 def _spawn_cli(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[Any]:
     """Start a `raftstorage` command in a child process that exits when this process does."""
-    return subprocess.Popen(
-        [sys.executable, "-m", "raftstorage.ops.child", "raftstorage.ops.cli", *arguments],
-        env=os.environ | {PARENT_VARIABLE: str(os.getpid())},
-        stdin=subprocess.DEVNULL,
-        start_new_session=True,
-        **streams,
-    )
+    return spawn_module("raftstorage.ops.cli", *arguments, stdin=subprocess.DEVNULL, **streams)
 
 
 def _last_common_tid(promoted: LocalCluster) -> bytes:

@@ -23,7 +23,7 @@ import time
 from typing import Any
 
 from raftstorage.ops.drills.objects import ROOT_KEY
-from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, open_storage
+from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, open_storage, watch_input
 from transaction.interfaces import TransientError
 
 PAUSE_SECONDS = 0.02
@@ -34,13 +34,7 @@ CHECKED_COMMITS = 5
 def main(addresses: str, number: int, wait_timeout: float, consistency: str = "") -> None:
     import ZODB
 
-    stop = threading.Event()
-
-    def wait_for_end() -> None:
-        sys.stdin.read()
-        stop.set()
-
-    threading.Thread(target=wait_for_end, daemon=True).start()
+    stop = watch_input()
     storage = open_storage(
         addresses,
         wait_timeout=wait_timeout,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from raftstorage.ops.drills.checker import Ack, Gap, Read, Report, percentile
+from raftstorage.ops.drills.checker import Ack, Gap, Read, Report, gaps_as_json, percentile
 from raftstorage.ops.drills.scenarios import Drill
 from raftstorage.ops.drills.target import Fault
 from rich.console import Console
@@ -91,18 +91,9 @@ class Outcome:
     @property
     def data_loss_seconds(self) -> float:
         """The data loss window: how long before a site loss the oldest lost commit was acknowledged."""
-        lost_with_site = self.commits.lost_with_site
-        return max(
-            [
-                0.0,
-                *(
-                    each.begun - ack.acknowledged
-                    for each in self.faults
-                    for ack in lost_with_site
-                    if each.may_have_lost(ack)
-                ),
-            ]
-        )
+        lost = self.commits.lost_with_site
+        ages = [each.begun - ack.acknowledged for each in self.faults for ack in lost if each.may_have_lost(ack)]
+        return max([0.0, *ages])
 
     @property
     def failures(self) -> tuple[str, ...]:
@@ -133,7 +124,6 @@ class Outcome:
         return not self.failures
 
     def as_json(self) -> dict[str, Any]:
-        clients = [gap.client for gap in self.read_gaps]
         commits = self.commits.as_json()
         if self.drill.fault is not Fault.KILL:
             del commits["kills"]
@@ -148,11 +138,7 @@ class Outcome:
             "reads": len(self.reads),
             "stale_reads": len(self.wrong_reads),
             "wrong_reads": list(self.wrong_reads[:100]),
-            "read_gap_seconds": {
-                "p50": round(percentile(clients, 50), 4),
-                "max": round(self.read_gap, 4),
-                "each": [round(gap, 4) for gap in clients],
-            },
+            "read_gap_seconds": gaps_as_json([gap.client for gap in self.read_gaps]),
             "faults": [
                 {
                     "what": strike.description,
@@ -209,14 +195,8 @@ def _gap_statistics(name: str, seconds: list[float], limit: float | None = None)
 
 
 def failure_details(outcome: Outcome) -> Iterator[str]:
-    """Describe the first ten lost, duplicated and misplaced commits, and the first ten incorrect reads."""
-    commits = outcome.commits
-    for title, uids in (
-        ("lost", commits.lost),
-        ("duplicated", commits.duplicated),
-        ("wrong tid", commits.misplaced),
-    ):
-        yield from (f"{title}: {uid}" for uid in uids[:10])
+    """Describe the first incorrect commits of each kind, and the first ten incorrect reads."""
+    yield from outcome.commits.describe_problems()
     yield from outcome.wrong_reads[:10]
 
 

@@ -188,11 +188,8 @@ class DrillSession:
         def during(answers: Sequence[OperationT]) -> tuple[OperationT, ...]:
             return tuple(each for each in answers if period.begun <= each.acknowledged <= period.ended)
 
-        acks, reads, linearizable_reads = (
-            self._writers.acks,
-            self._readers.recorded_reads,
-            self._linearizable_reader.recorded_reads,
-        )
+        acks, reads = self._writers.acks, self._readers.recorded_reads
+        linearizable_reads = self._linearizable_reader.recorded_reads
         times = [fault.begun for fault in period.faults]
         lost_with_site = {
             ack

@@ -17,7 +17,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
 
 import grpc
 from raftstorage.ops.admin import pack
@@ -86,9 +85,10 @@ class SoakContext:
         self.writers.wait_commits(since, _COMMITS_AFTER_FAULT)
 
 
-class Action(Protocol):
+class Action:
     def run(self, context: SoakContext) -> None:
         """Perform the action and wait for the cluster to recover. Raises CommandError if it does not recover."""
+        raise NotImplementedError
 
     def finish(self, context: SoakContext) -> None:
         """Wait for any background work. Called once, before the cluster is stopped."""
@@ -102,7 +102,7 @@ class Hook:
     action: Action
 
 
-class KillAction:
+class KillAction(Action):
     """Alternately kills the leader and a follower, and restarts the node once commits resume."""
 
     def __init__(self) -> None:
@@ -129,9 +129,6 @@ class KillAction:
         what = "the leader" if victim == leader else "a follower"
         context.log(f"node {cluster.node_id(victim)}, {what}, was killed: no commit for {gap:.2f} s")
 
-    def finish(self, context: SoakContext) -> None:
-        """Do nothing, because `run` leaves no work in the background."""
-
     def _transfer_leadership(self, context: SoakContext, leader: int) -> int:
         """Transfer leadership to another node, and return the index of the leader afterwards."""
         with command_channel(context.cluster.address(leader)) as channel:
@@ -144,7 +141,7 @@ class KillAction:
         return context.cluster.leader(timeout=PROGRESS_TIMEOUT_SECONDS)
 
 
-class PackAction:
+class PackAction(Action):
     """Packs all but the last minute of history, with garbage collection.
 
     The pack runs in the background, so that killing a node can interrupt it.
@@ -198,7 +195,7 @@ class PackAction:
         )
 
 
-class DiskLossAction:
+class DiskLossAction(Action):
     """Deletes a follower's data directory. The node rejoins as a new member, and needs a Raft snapshot."""
 
     def __init__(self) -> None:
@@ -223,17 +220,10 @@ class DiskLossAction:
             f"a voter again after {time.monotonic() - lost:.1f} s"
         )
 
-    def finish(self, context: SoakContext) -> None:
-        """Do nothing, because `run` returns only when the node is a voter again."""
-
 
 def create_hooks(kill_every: float, pack_every: float, lose_every: float) -> list[Hook]:
     """Create the hooks of a soak test. Intervals are in seconds, and 0 disables a hook."""
-    wanted: list[Hook] = [
-        Hook(kill_every, KillAction()),
-        Hook(pack_every, PackAction()),
-        Hook(lose_every, DiskLossAction()),
-    ]
+    wanted = [Hook(kill_every, KillAction()), Hook(pack_every, PackAction()), Hook(lose_every, DiskLossAction())]
     return [hook for hook in wanted if hook.interval > 0]
 
 

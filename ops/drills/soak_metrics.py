@@ -211,12 +211,6 @@ def bytes_on_disk(directories: Iterable[Path]) -> float:
     return float(sum(sizes.values()))
 
 
-def log_length(reply: pb.StatusReply) -> int:
-    """Return the number of entries in a node's log."""
-    first = int(getattr(reply, "first_index", 0) or 1)  # older versions do not report this field
-    return max(0, int(reply.last_index) - first + 1)
-
-
 class Sampler:
     """A context manager that samples the nodes of `cluster` and the processes in `pids` (name -> pid).
 
@@ -276,7 +270,8 @@ class Sampler:
         stats["database"] = database
         stats["database a commit"] = database / max(1, self._commits())
         if reply is not None:
-            stats["log length"] = float(log_length(reply))
+            first = reply.first_index or 1  # older versions do not report this field
+            stats["log length"] = float(max(0, reply.last_index - first + 1))
         lag = self._loop_lag(i)
         if lag is not None:
             stats["loop lag"] = lag

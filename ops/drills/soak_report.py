@@ -247,11 +247,8 @@ def print_report(report: SoakReport, console: Console) -> None:
         colour = "red" if verdict.drifts else "yellow" if verdict.skip_reason else "green"
         figures = [_format_value(value, unit) for value in (verdict.level, verdict.change, verdict.allowed)]
         if verdict.skip_reason:
-            figures = [
-                _format_value(median(value for _, value in second_half(each.points) or [(0, 0.0)]), unit),
-                "",
-                "",
-            ]
+            level = median(value for _, value in second_half(each.points) or [(0, 0.0)])
+            figures = [_format_value(level, unit), "", ""]
         table.add_row(each.subject, each.name, sparkline(each.points), *figures, f"[{colour}]{verdict.label}[/]")
     console.print(table)
     console.print(
@@ -271,10 +268,7 @@ def print_report(report: SoakReport, console: Console) -> None:
         "inconsistent",
         highlight=False,
     )
-    for what in (*report.unexpected_exits, *report.wrong_reads[:10]):
-        console.print(what, style="red", markup=False)
-    bad = {"lost": commits.lost, "duplicated": commits.duplicated, "wrong tid": commits.misplaced}
-    for what in [f"{title}: {uid}" for title, uids in bad.items() for uid in uids[:10]]:
+    for what in (*report.unexpected_exits, *report.wrong_reads[:10], *commits.describe_problems()):
         console.print(what, style="red", markup=False)
     for each in report.drifting:
         console.print(f"drifts: {each.subject}, {each.name}", style="red", markup=False)

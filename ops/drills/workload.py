@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import subprocess
-import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, Any, Self
 
-from raftstorage.ops.child import PARENT_VARIABLE
+from raftstorage.ops.child import spawn_module
 from raftstorage.ops.drills.checker import Ack, Read
 from raftstorage.ops.drills.objects import ROOT_KEY, new_slots
 from raftstorage.ops.drills.writer import MARK_PREFIX, open_storage
@@ -68,14 +66,8 @@ class Writers:
     def _start(self, number: int, addresses: str, wait_timeout: float) -> None:
         arguments = [self.module, addresses, str(number), str(wait_timeout), *self.extra_arguments]
         with self._log_path(number).open("wb") as log:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "raftstorage.ops.child", *arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                env=os.environ | {PARENT_VARIABLE: str(os.getpid())},
-                text=True,
-                start_new_session=True,
+            process = spawn_module(
+                *arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True
             )
         self._processes.append(process)
         thread = threading.Thread(target=self._read_events, args=(number, process.stdout), daemon=True)
@@ -281,13 +273,6 @@ def find_marks(transactions: Iterable[Any]) -> dict[str, list[str]]:
     """Map each unique id to the hex tids of the `transactions` (from a storage iterator) that stored it."""
     found: dict[str, list[str]] = {}
     for transaction in transactions:
-        for uid in set(_uids(transaction)):
+        for uid in {each.decode() for record in transaction for each in _UID.findall(record.data or b"")}:
             found.setdefault(uid, []).append(transaction.tid.hex())
     return found
-
-
-def _uids(transaction: Any) -> Iterator[str]:
-    for record in transaction:
-        if record.data is not None:
-            for match in _UID.finditer(record.data):
-                yield match[1].decode()

@@ -46,8 +46,8 @@ def open_storage(addresses: str, **options: Any) -> Any:
     return resolve_cluster(f"raftstorage://{addresses}", warm_start=False, **options)[0]()
 
 
-def main(addresses: str, number: int, wait_timeout: float) -> None:
-    import ZODB
+def watch_input() -> threading.Event:
+    """Return an event that is set when standard input is closed."""
 
     stop = threading.Event()
 
@@ -56,16 +56,19 @@ def main(addresses: str, number: int, wait_timeout: float) -> None:
         stop.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
+    return stop
+
+
+def main(addresses: str, number: int, wait_timeout: float) -> None:
+    import ZODB
+
+    stop = watch_input()
     storage = open_storage(addresses, wait_timeout=wait_timeout, cache_size=CACHE_BYTES)
     with contextlib.closing(ZODB.DB(storage)) as db:
-        _write(db, number, stop)
-
-
-def _write(db: Any, number: int, stop: threading.Event) -> None:
-    manager = transaction.TransactionManager(explicit=True)
-    manager.begin()
-    with contextlib.closing(db.open(manager)) as connection:
-        _commit_marks(connection, number, stop)
+        manager = transaction.TransactionManager(explicit=True)
+        manager.begin()
+        with contextlib.closing(db.open(manager)) as connection:
+            _commit_marks(connection, number, stop)
 
 
 def _commit_marks(connection: Any, number: int, stop: threading.Event) -> None:
