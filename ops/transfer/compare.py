@@ -46,26 +46,45 @@ class _Evidence:
 
 
 class MissingRecords:
-    """Collects the records that `endpoint` is missing, and finally checks that a pack explains them.
+    """Collects the records that `side` is missing, and finally checks that a pack explains them.
 
     `other_name` is the name of the database that has the records. Uses about 16 bytes of memory for each object
-    whose latest revision is missing. For `packed`, see `Side`.
+    whose latest revision is missing. The methods raise DatabasesDiffer if no pack can have removed a record.
     """
 
-    def __init__(self, endpoint: Endpoint, other_name: str, packed: bytes = b"") -> None:
-        self._endpoint = endpoint
+    def __init__(self, side: Side, other_name: str) -> None:
+        self._endpoint = side.endpoint
+        self._is_partial = side.partial
         self._other_name = other_name
-        self._packed = self._assumed_packed = packed
+        self._packed = self._assumed_packed = side.packed
         self._newest = QQBTree()  # maps oid to 2 * tid, plus 1 unless the record is a deletion
 
-    def add_record(self, tid: bytes, record: Any, text: str) -> None:
-        """Add a missing record. Raises DatabasesDiffer with `text` if the endpoint was not packed up to `tid`."""
-        self.add_transaction(tid, text)
+    def add_transaction(self, transaction: Any) -> None:
+        """Add a missing transaction, which may have no records."""
+        if self._is_partial:
+            return
+        tid = transaction.tid
+        text = f"{self._other_name} has transaction {tid.hex()}, but {self._endpoint.name} does not"
+        self._require_packed(tid, text)
+        for record in last_records(transaction).values():
+            self._add_record(tid, record, text)
+
+    def add_records(self, tid: bytes, own: dict[bytes, Any], others: dict[bytes, Any]) -> None:
+        """Add the records of a common transaction that only the other database has."""
+        if self._is_partial:
+            return
+        for oid, record in others.items():
+            if oid not in own:
+                where = f"in {self._other_name}, not in {self._endpoint.name}"
+                self._add_record(tid, record, f"transaction {tid.hex()} has object {oid.hex()} {where}")
+
+    def _add_record(self, tid: bytes, record: Any, text: str) -> None:
+        self._require_packed(tid, text)
         has_data = record.data is not None
         self._newest[int.from_bytes(record.oid)] = 2 * int.from_bytes(tid) + has_data
 
-    def add_transaction(self, tid: bytes, text: str) -> None:
-        """Add a missing transaction, which may have no records. Raises DatabasesDiffer like `add_record`."""
+    def _require_packed(self, tid: bytes, text: str) -> None:
+        """Raise DatabasesDiffer with `text` if the endpoint was not packed up to `tid`."""
         if not self._packed or tid > self._packed:
             self._packed = self._endpoint.packed_tid()
         if tid > self._packed:
@@ -197,8 +216,8 @@ class _Comparison:
         self._left = left
         self._right = right
         self._counts = Counts()
-        self._missing_left = MissingRecords(left.endpoint, right.endpoint.name, left.packed)
-        self._missing_right = MissingRecords(right.endpoint, left.endpoint.name, right.packed)
+        self._missing_left = MissingRecords(left, right.endpoint.name)
+        self._missing_right = MissingRecords(right, left.endpoint.name)
         self._metadata = left.endpoint.keeps_history and right.endpoint.keeps_history
 
     def run(self, progress: Callable[[int], object]) -> Counts:
@@ -207,10 +226,10 @@ class _Comparison:
         other: Any = next(right.transactions, None)
         while one is not None or other is not None:
             if one is None or (other is not None and other.tid < one.tid):
-                self._add_missing_transaction(left, self._missing_left, other, right)
+                self._missing_left.add_transaction(other)
                 other = next(right.transactions, None)
             elif other is None or one.tid < other.tid:
-                self._add_missing_transaction(right, self._missing_right, one, left)
+                self._missing_right.add_transaction(one)
                 one = next(left.transactions, None)
             else:
                 before = counts.bytes
@@ -223,19 +242,8 @@ class _Comparison:
                 side.on_collected()
         return counts
 
-    def _add_missing_transaction(
-        self, side: Side, missing: MissingRecords, transaction: Any, other_side: Side
-    ) -> None:
-        if side.partial:
-            return
-        tid = transaction.tid
-        text = f"{other_side.endpoint.name} has transaction {tid.hex()}, but {side.endpoint.name} does not"
-        missing.add_transaction(tid, text)
-        for record in last_records(transaction).values():
-            missing.add_record(tid, record, text)
-
     def _compare_transactions(self, one: Any, other: Any) -> None:
-        left, right, counts = self._left, self._right, self._counts
+        right, counts = self._right, self._counts
         tid: bytes = one.tid
         if self._metadata:
             for what, text, other_text in zip(
@@ -247,8 +255,8 @@ class _Comparison:
                         f"{other_text!r}, not {text!r}"
                     )
         mine, theirs = last_records(one), last_records(other)
-        self._add_missing_records(tid, right, self._missing_right, theirs, mine, left)
-        self._add_missing_records(tid, left, self._missing_left, mine, theirs, right)
+        self._missing_right.add_records(tid, theirs, mine)
+        self._missing_left.add_records(tid, mine, theirs)
         for oid, record in theirs.items():
             if oid in mine:
                 if mine[oid].data != record.data:
@@ -262,26 +270,6 @@ class _Comparison:
                 counts.records += 1
                 counts.bytes += len(record.data or b"")
         counts.transactions += 1
-
-    def _add_missing_records(
-        self,
-        tid: bytes,
-        side: Side,
-        missing: MissingRecords,
-        there: dict[bytes, Any],
-        more: dict[bytes, Any],
-        other_side: Side,
-    ) -> None:
-        if side.partial:
-            return
-        for oid, record in more.items():
-            if oid not in there:
-                missing.add_record(
-                    tid,
-                    record,
-                    f"transaction {tid.hex()} has object {oid.hex()} in {other_side.endpoint.name}, "
-                    f"not in {side.endpoint.name}",
-                )
 
     def _compare_back_pointers(self, mine: Any, theirs: Any, tid: bytes) -> None:
         """Compare `data_txn`, the back pointer to the revision whose data a record reuses, as after an undo.

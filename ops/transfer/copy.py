@@ -165,18 +165,12 @@ def copy(
         outcome.notes += check.notes
         outcome.missing_blobs += check.missing_blobs
         outcome.lacks_garbage = check.lacks_garbage
-    if (
-        outcome.resumed_after != Z64
-        and since == Z64
-        and not current_only
-        and _is_missing_beginning(source, target, outcome.resumed_after)
-    ):
-        raise CommandError(
-            f"{target.name} is missing the first transactions of {source.name}, as after an export with "
-            "--since or --current: use the same option again, or export to a new file. Nothing was "
-            "written",
-            2,
-        )
+        if since == Z64 and not current_only and _is_missing_beginning(source, target, outcome.resumed_after):
+            raise CommandError(
+                f"{target.name} is missing the first transactions of {source.name}, as after an export with "
+                "--since or --current: use the same option again, or export to a new file. Nothing was written",
+                2,
+            )
     start = max(next_tid(outcome.resumed_after), since)
     with _value_errors_as_failures():
         if source.keeps_garbage() and not target.store_mark():

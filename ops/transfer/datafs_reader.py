@@ -216,9 +216,8 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         """Save the end of the intact prefix to Data.fs.checked, if the directory is writable."""
         data = _CHECKPOINT.pack(self._inode(), *self._intact)
         with suppress(OSError):
-            self._checkpoint_path.unlink(
-                missing_ok=True
-            )  # never write through a link, or into another user's file
+            # Never write through a link, or into another user's file.
+            self._checkpoint_path.unlink(missing_ok=True)
             with self._checkpoint_path.open("xb") as file:
                 file.write(data + google_crc32c.value(data).to_bytes(4))
 

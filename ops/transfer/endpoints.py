@@ -17,6 +17,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from io import StringIO
 from pathlib import Path
 from typing import Any, Self
 
@@ -41,6 +42,7 @@ from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import sync
 from ZODB.blob import FilesystemHelper
+from ZODB.DemoStorage import DemoStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
@@ -205,8 +207,6 @@ def _iterate(storage: Any, start: bytes, stop: bytes | None) -> Iterator[Any]:
 
 
 def _demo_storage_layers(storage: Any) -> list[Any]:
-    from ZODB.DemoStorage import DemoStorage
-
     return [storage.base, storage.changes] if isinstance(storage, DemoStorage) else []
 
 
@@ -320,7 +320,7 @@ class Target(Endpoint):
             for record in last_records(transaction).values():
                 blob = source.blob_of(record)
                 if blob is None:
-                    self._restore(record, transaction)
+                    self._restore(self.storage.restore, record, "", transaction)
                 else:
                     with blob:
                         self._restore_blob(record, blob, transaction)
@@ -330,23 +330,17 @@ class Target(Endpoint):
             raise
         self.storage.tpc_finish(transaction)
 
-    def _restore(self, record: Any, transaction: Any) -> None:
-        def restore(hint: bytes | None) -> None:
-            self.storage.restore(record.oid, record.tid, record.data, "", hint, transaction)
-
-        self._restore_with_back_pointer(restore, record.data_txn)
-
     @staticmethod
-    def _restore_with_back_pointer(restore: Callable[[bytes | None], object], hint: bytes | None) -> None:
-        """Restore a record, and retry without the `data_txn` back pointer if the target rejects it.
+    def _restore(method: Callable[..., object], record: Any, blob_path: str, transaction: Any) -> None:
+        """Call `restore` or `restoreBlob`, and retry without the `data_txn` back pointer if that is rejected.
 
         FileStorage rejects a back pointer to a missing transaction, which can occur when the source file is
         corrupt.
         """
         try:
-            restore(hint)
+            method(record.oid, record.tid, record.data, blob_path, record.data_txn, transaction)
         except UndoError:
-            restore(None)
+            method(record.oid, record.tid, record.data, blob_path, None, transaction)
 
     def _restore_blob(self, record: Any, blob: Any, transaction: Any) -> None:
         if not IBlobStorageRestoreable.providedBy(self.storage):
@@ -356,12 +350,8 @@ class Target(Endpoint):
                 "blob directory (--blob-dir for a Data.fs)"
             )
         file = self._stage_blob(blob)
-
-        def restore(hint: bytes | None) -> None:
-            self.storage.restoreBlob(record.oid, record.tid, record.data, str(file), hint, transaction)
-
         try:
-            self._restore_with_back_pointer(restore, record.data_txn)
+            self._restore(self.storage.restoreBlob, record, str(file), transaction)
         finally:
             file.unlink(missing_ok=True)  # most storages have already moved the file
 
@@ -484,8 +474,6 @@ _ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE
 
 
 def _open_config(path: Path) -> Any:
-    from io import StringIO
-
     import ZConfig
     from raftstorage.ops.transfer.zconfig import load_configuration
     from ZODB.config import ZODBDatabase

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
@@ -158,13 +159,9 @@ class ResumeCheck:
             packed=MAX_TID if self._current_only else b"",
             on_collected=self._record_collected,
         )
+        source_side = Side(source, source.transactions(start, stop))
         try:
-            return compare(
-                Side(source, source.transactions(start, stop)),
-                target_side,
-                progress,
-                with_blobs=False,
-            ).transactions
+            return compare(source_side, target_side, progress, with_blobs=False).transactions
         except DatabasesDiffer as error:
             raise self._not_an_earlier_state(str(error)) from None
 
@@ -246,10 +243,8 @@ def _find_overlap_start(target: Endpoint, target_tid: bytes) -> bytes:
     """
     for seconds in _SEARCH_WINDOW_SECONDS:
         start = max(1, int.from_bytes(target_tid) - seconds * _TICKS_PER_SECOND).to_bytes(8)
-        if (
-            sum(1 for _ in zip(range(OVERLAP_TRANSACTIONS), target.transactions(start, target_tid), strict=False))
-            == OVERLAP_TRANSACTIONS
-        ):
+        found = islice(target.transactions(start, target_tid), OVERLAP_TRANSACTIONS)
+        if sum(1 for _ in found) == OVERLAP_TRANSACTIONS:
             break
     newest: deque[bytes] = deque(maxlen=OVERLAP_TRANSACTIONS)
     newest.extend(each.tid for each in target.transactions(start, target_tid))
