@@ -73,11 +73,9 @@ class _MainGroup(TyperGroup):
         return super().parse_args(ctx, ["--version"] if args == ["version"] else args)
 
     def list_commands(self, ctx: Any) -> list[str]:
-        del ctx
         return list(COMMANDS)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        del ctx
         width = max(map(len, COMMANDS))
         for title, entries in SECTIONS.items():
             with formatter.section(title):
@@ -112,7 +110,6 @@ def main(
 
     Run `raftstorage COMMAND --help` for a command's options and examples.
     """
-    del version
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError, Embedded
 from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.terminal import echo, print_json
+from raftstorage.ops.output.terminal import echo, print_json, print_result
 from raftstorage.ops.supervision import report_error
 from raftstorage.proto.addresses import FallbackName, is_embedded, join_database, split_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -59,10 +59,7 @@ def run_on_databases(
     """
     if not every:
         outcome = run(addresses)
-        if as_json:
-            print_json(outcome.fields)
-        else:
-            echo(outcome.text)
+        print_result(outcome.text, outcome.fields, as_json)
         raise typer.Exit(outcome.exit_code)
     nodes, name = split_location(addresses)
     if name:

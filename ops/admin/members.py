@@ -39,19 +39,12 @@ class NoLeader(CommandError):
     """No leader was found through the given addresses."""
 
 
-def find_leader(addresses: Sequence[str], timeout: float) -> str:
-    """Return the address of a leader that responds.
+def _connect_to_leader(addresses: Sequence[str], timeout: float) -> tuple[str, grpc.Channel]:
+    """Return the address of a leader that responds, and a channel to that leader, which the caller must close.
 
     Raises NoLeader after `timeout` seconds. Raises CommandError if the nodes belong to different clusters, or all
     of them deny access.
     """
-    leader, channel = _connect_to_leader(addresses, timeout)
-    channel.close()
-    return leader
-
-
-def _connect_to_leader(addresses: Sequence[str], timeout: float) -> tuple[str, grpc.Channel]:
-    """Return the result of `find_leader`, and a channel to that leader, which the caller must close."""
     deadline, denied = time.monotonic() + timeout, False
     with StatusClient(addresses) as client:
         while True:

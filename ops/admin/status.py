@@ -448,6 +448,7 @@ def _print_table(columns: Sequence[Column], rows: Sequence[Sequence[str]], conso
 
 def print_findings(statuses: Sequence[NodeStatus], console: Console) -> None:
     """Print the lines below the table of `raftstorage status`: the leader, the subscribers, and any problems."""
+    print_plain = partial(console.print, markup=False, highlight=False, soft_wrap=True)
     leader = leader_of(statuses)
     if leader is not None and leader.reply is not None:
         reply = leader.reply
@@ -458,23 +459,20 @@ def print_findings(statuses: Sequence[NodeStatus], console: Console) -> None:
             text += f"; a pack to {_format_time(tid_to_seconds(reply.pack_wanted))} is pending"
         console.print(text, markup=False, soft_wrap=True)
         if reply.HasField("followed"):
-            console.print(_format_site(reply.followed, reply.clock), markup=False, highlight=False, soft_wrap=True)
+            print_plain(_format_site(reply.followed, reply.clock))
         for copy in reply.copies:
-            text = _format_subscriber(copy, reply.last_tid, reply.clock)
-            console.print(text, markup=False, highlight=False, soft_wrap=True)
+            print_plain(_format_subscriber(copy, reply.last_tid, reply.clock))
         if reply.HasField("tier"):
-            console.print(_format_tier(reply), markup=False, highlight=False, soft_wrap=True)
+            print_plain(_format_tier(reply))
         for text in _describe_contention(reply):
-            console.print(text, markup=False, highlight=False, soft_wrap=True)
+            print_plain(text)
     for text in _describe_default_clients(statuses):
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
-    findings = diagnose(statuses)
+        print_plain(text)
+    findings, notices = diagnose(statuses), list_notices(statuses)
     for finding in findings:
-        style = "bold red" if finding.grave else "yellow"
-        console.print(str(finding), style=style, markup=False, highlight=False, soft_wrap=True)
-    notices = list_notices(statuses)
+        print_plain(str(finding), style="bold red" if finding.grave else "yellow")
     for notice in notices:
-        console.print(f"notice: {notice}", markup=False, highlight=False, soft_wrap=True)
+        print_plain(f"notice: {notice}")
     if not (findings or notices):
         console.print("all is well", style="green")
 
@@ -539,9 +537,8 @@ def _format_subscriber(copy: Copy, last_tid: bytes, now: float) -> str:
     ]
     if copy.missing:
         parts.append("missing from its location")
-    if copy.tried and not copy.name.startswith(
-        SITE_SUBSCRIBER_PREFIX
-    ):  # a site is always open, so it needs no test restore
+    # A site is always open, so it needs no test restore.
+    if copy.tried and not copy.name.startswith(SITE_SUBSCRIBER_PREFIX):
         how = "could not be restored" if copy.problem else f"restored in {format_duration(copy.seconds)}"
         parts.append(f"{how} on {_format_time(copy.tried)}")
     if copy.awaited:

@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby, islice
-from typing import TYPE_CHECKING
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
+from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.cleanup import read_old_parts
 from raftstorage.ops.backups.compaction import Slice, write_segment
 from raftstorage.ops.backups.source_site import check_history
@@ -24,9 +24,6 @@ from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.tids import MAX_TID, Z64, previous_tid
-
-if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
 
 log = logging.getLogger(__name__)
 

@@ -61,15 +61,14 @@ def restore_into(
         on_progress: Called with the number of transactions and bytes restored so far.
     """
     archive.manifest.restore_chain(point)  # fail before anything is created
-    with build_directory(directory) as node:
-        target = EmbeddedCluster(f"embedded:{node}", name="restore")
-        try:
-            with zodb_errors():
-                target.open(timeout=target.wait_timeout)
-            restore_transactions(archive, point, target, on_progress)
-            return find_last_restored(archive, point, target)
-        finally:
-            target.close()
+    with (
+        build_directory(directory) as node,
+        closing(EmbeddedCluster(f"embedded:{node}", name="restore")) as target,
+    ):
+        with zodb_errors():
+            target.open(timeout=target.wait_timeout)
+        restore_transactions(archive, point, target, on_progress)
+        return find_last_restored(archive, point, target)
 
 
 def restore_transactions(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
 from raftstorage.client.backup.archive import Archive
@@ -122,11 +122,9 @@ def restore_to_directory(
         @contextmanager
         def connect(name: str) -> Iterator[Cluster]:
             cluster = Cluster(join_database(node.addresses, name), name="restore", wait_timeout=wait_timeout)
-            try:
+            with closing(cluster):
                 cluster.open(timeout=wait_timeout)
                 yield cluster
-            finally:
-                cluster.close()
 
         catalog = Catalog(node.addresses, False, wait_timeout)
         try:

@@ -270,9 +270,9 @@ class BackupSetJob(ExitStack):
             if database.damage is not None:
                 database.job.repair_after(database.damage)
                 database.damage = None
-            database.progress = _add(database.progress, database.job.run(report_progress))
+            database.progress = database.job.run(report_progress).add_counts(database.progress or Progress())
         except FilesLost as error:
-            database.progress, database.error = _add(database.progress, error.progress), error
+            database.progress, database.error = error.progress.add_counts(database.progress or Progress()), error
         except _EXPECTED_ERRORS as error:
             database.error = error
             if database.job is not None and isinstance(error, BackupError):
@@ -400,15 +400,3 @@ def _find_split(statuses: Sequence[DatabaseStatus]) -> bytes:
 def _require_id(cluster: Cluster, status: DatabaseStatus) -> None:
     if cluster.cluster_id != status.id:
         raise NoSuchDatabase(f"the database {status.name} was replaced during the backup")
-
-
-def _add(earlier: Progress | None, later: Progress) -> Progress:
-    """Combine the progress of two runs."""
-    if earlier is None:
-        return later
-    return later._replace(
-        transactions=earlier.transactions + later.transactions,
-        records=earlier.records + later.records,
-        blobs=earlier.blobs + later.blobs,
-        bytes=earlier.bytes + later.bytes,
-    )

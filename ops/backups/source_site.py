@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.ops.connect.ancestry import describe_lost_change, find_in_cluster, is_backup_of
@@ -16,9 +17,6 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
-
-if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
 
 
 class SourceFenced(BackupError):

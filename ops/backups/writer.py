@@ -10,13 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Archive
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
 from raftstorage.client.cluster.times import read_clock_evidence
 from raftstorage.client.errors import RequestRefused
@@ -35,10 +35,6 @@ from raftstorage.proto.periods import Periods, update_periods
 from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
-
-if TYPE_CHECKING:
-    from raftstorage.client.cluster import Cluster
-
 
 #: A segment is closed and published at this size, so that a later failure does not lose it.
 MAX_SEGMENT_BYTES = 1 << 30
@@ -65,6 +61,15 @@ class Progress(NamedTuple):
     blobs: int = 0
     bytes: int = 0  # bytes written, including blobs
     stale: str = ""  # a warning if the source is a secondary site that may be missing transactions
+
+    def add_counts(self, earlier: Progress) -> Progress:
+        """Return this progress, with the counts of `earlier` added."""
+        return self._replace(
+            transactions=earlier.transactions + self.transactions,
+            records=earlier.records + self.records,
+            blobs=earlier.blobs + self.blobs,
+            bytes=earlier.bytes + self.bytes,
+        )
 
 
 def back_up(
@@ -246,10 +251,8 @@ class _Run:
         self._cluster = cluster
         self._point = point
         self._pages: Iterator[pb.Transactions] | None = None
-        self._latest_tid, self._read_seconds = (
-            b"",
-            0.0,
-        )  # The cluster's latest tid when the previous page was read, and the duration of that read.
+        # The cluster's latest tid when the previous page was read, and the duration of that read.
+        self._latest_tid, self._read_seconds = b"", 0.0
         self._packed = Z64
         self._pack_steps = 0  # the latest pack step whose effects the run has saved
         #: See `SourceState.position`.
@@ -349,13 +352,7 @@ class _Run:
             # The other run's segments may end before or after this segment, so read on from where they end.
             self._pages, self.packs = None, _last_pack_number(manifest, self._cluster)
         self.segments += 1
-        return Progress(
-            manifest.last,
-            done.transactions + more.transactions,
-            done.records + more.records,
-            done.blobs + more.blobs,
-            done.bytes + more.bytes,
-        )
+        return more.add_counts(done)._replace(last=manifest.last)
 
     def _update_position(self, part: SegmentInfo) -> None:
         """Check that a new segment was read from one history, and count the packs that have left gaps in it."""
@@ -398,11 +395,8 @@ class _Run:
     def _copy_blobs(self, tid: bytes, transaction: pb.CommittedTransaction) -> dict[bytes, BlobInfo]:
         """Copy a transaction's blobs into the store, and return their descriptions by oid."""
         blobs = {record.oid: record.blob for record in transaction.records if record.HasField("blob")}
-        if not blobs:
-            return {}
-        return dict(
-            zip(blobs, self.pool.map(lambda oid: self.copy_blob(oid, tid, blobs[oid]), blobs), strict=True)
-        )
+        copies = self.pool.map(lambda oid: self.copy_blob(oid, tid, blobs[oid]), blobs)
+        return dict(zip(blobs, copies, strict=True))
 
     def copy_blob(self, oid: bytes, tid: bytes, blob: pb.Blob) -> BlobInfo:
         store = self._archive.store

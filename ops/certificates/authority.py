@@ -331,16 +331,10 @@ class Authority:
         for name in self.issued():
             subdirectory = self.path / name
             revoked = subdirectory / CRL_FILE
-            if trusted != (
-                (subdirectory / CA_FILE).read_bytes(),
-                revoked.read_bytes() if revoked.exists() else b"",
-            ):
-                self._write(
-                    name,
-                    CertificateAndKey(
-                        (subdirectory / CERTIFICATE_FILE).read_bytes(), (subdirectory / KEY_FILE).read_bytes()
-                    ),
-                )
+            stored = (subdirectory / CA_FILE).read_bytes(), revoked.read_bytes() if revoked.exists() else b""
+            if stored != trusted:
+                certificate, key = subdirectory / CERTIFICATE_FILE, subdirectory / KEY_FILE
+                self._write(name, CertificateAndKey(certificate.read_bytes(), key.read_bytes()))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

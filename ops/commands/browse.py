@@ -11,7 +11,7 @@ from raftstorage.ops.admin.status import STATUS_TIMEOUT_SECONDS, query_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import apply_uri, database_uri_option
 from raftstorage.ops.arguments.options import ClusterTimeout
-from raftstorage.ops.output.errors import require_browse
+from raftstorage.ops.output.errors import require_extras
 from raftstorage.ops.output.terminal import cli_command, echo
 from raftstorage.proto.addresses import join_database
 
@@ -31,7 +31,7 @@ def browse(
     The view is read-only and imports no application classes. Access requires the link that the command prints. To
     browse from another machine, use --port 8000 and forward it with ssh -L 8000:127.0.0.1:8000.
     """
-    require_browse()
+    require_extras("raftstorage browse", "browse")
     from raftstorage.ops.browser.app import create_app, serve
     from raftstorage.ops.browser.databases import DatabaseSwitch
     from raftstorage.ops.browser.source import Source, open_read_only

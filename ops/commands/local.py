@@ -6,7 +6,6 @@ import shlex
 import signal
 import threading
 from pathlib import Path
-from types import FrameType
 from typing import Annotated
 
 import typer
@@ -56,13 +55,8 @@ def up(
     if port is None and not (directory / "cluster.json").exists():
         port = 7441
     stop = threading.Event()
-
-    def on_signal(number: int, frame: FrameType | None) -> None:
-        del number, frame
-        stop.set()
-
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, on_signal)
+        signal.signal(number, lambda *_: stop.set())
     blob_store = absolute_location(blob_store)  # a node may be restarted from another working directory
     options = {"blob_store": blob_store} if blob_store else {}
     cluster = LocalCluster(nodes, directory, base_port=port, tls=tls, options=options)
@@ -90,12 +84,7 @@ def _print_connection_hint(cluster: LocalCluster, console: Console) -> None:
     lines = ["", f'  ZODB.DB(ClientStorage("{cluster.addresses}"{tls_argument}))', ""]
     if certificates is not None:
         where = shlex.quote(str(certificates.operator.absolute()))
-        lines += [
-            "to run commands such as raftstorage status, first set:",
-            "",
-            f"  export {TLS_VARIABLE}={where}",
-            "",
-        ]
+        lines += ["to run commands such as raftstorage status, first set:\n", f"  export {TLS_VARIABLE}={where}\n"]
     console.print("\n".join(lines), soft_wrap=True, highlight=False, markup=False)
 
 

@@ -130,7 +130,7 @@ def restore(
     else:
         tids = restore_to_directory(sources, directory, wait_timeout)
     if initial:
-        complete_initial_restore(Catalog(to, timeout=wait_timeout))
+        Catalog(to, timeout=wait_timeout).advance_initial_restore(pb.RESTORE_COMPLETE)  # this lets clients in
     seconds, last = time.monotonic() - begun, max(tids.values())
     fields: dict[str, Any] = {"last": last.hex(), "seconds": round(seconds, 3)}
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"
@@ -153,8 +153,3 @@ def begin_initial_restore(catalog: Catalog) -> bool:
             "--await-restore. Nothing was changed. Restore into a new cluster, or use --in-place"
         )
     return catalog.advance_initial_restore(pb.RESTORE_STARTED).initial_restore == pb.RESTORE_STARTED
-
-
-def complete_initial_restore(catalog: Catalog) -> None:
-    """Record that all databases are restored, which lets clients in."""
-    catalog.advance_initial_restore(pb.RESTORE_COMPLETE)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TypeVar
 
@@ -61,11 +61,8 @@ def open_cluster(
             raise
         return cluster
 
-    cluster = open_or_connect(addresses, opened)
-    try:
+    with closing(open_or_connect(addresses, opened)) as cluster:
         yield cluster
-    finally:
-        cluster.close()
 
 
 @contextmanager

@@ -46,7 +46,7 @@ def locate_siblings(addresses: str, names: Sequence[str] | None) -> list[str]:
 
 @contextmanager
 def open_client(
-    addresses: str, wait_timeout: float, command: str, *, inspect_only: bool = False, **options: Any
+    addresses: str, wait_timeout: float, command: str, *, inspect_only: bool = False
 ) -> Iterator[ClientStorage]:
     """Open a storage that sees every transaction committed before this call.
 
@@ -58,7 +58,7 @@ def open_client(
     from raftstorage.client import ClientDisconnected, ClientStorage
     from raftstorage.ops.connect.clusters import open_or_connect
 
-    options |= {"wait_timeout": wait_timeout, "read_only": inspect_only, "warm_start": False}
+    options: dict[str, Any] = {"wait_timeout": wait_timeout, "read_only": inspect_only, "warm_start": False}
     open_now = partial(ClientStorage, consistency="linearizable", **options)
     storage: ClientStorage = open_or_connect(addresses, open_now)
     try:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raftstorage.client import ClientStorage
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
 from raftstorage.proto.util.text import format_count
@@ -12,9 +13,6 @@ from ZODB.POSException import POSKeyError
 
 from .log import decode_extension, decode_text, one_line, printable, revisions_of
 from .pickle_reader import summarize
-
-if TYPE_CHECKING:
-    from raftstorage.client import ClientStorage
 
 
 def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revisions: int = 20) -> dict[str, Any]:

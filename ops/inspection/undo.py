@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raftstorage.client import ClientStorage
 from raftstorage.client.objects.database import Database
 from raftstorage.client.objects.history.undo import UndoError
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
@@ -21,9 +22,6 @@ from ZODB.POSException import ConflictError, POSKeyError
 from .allowed_classes import COLLECTION_CLASSES
 from .log import printable
 from .pickle_reader import summarize
-
-if TYPE_CHECKING:
-    from raftstorage.client import ClientStorage
 
 #: The text output lists at most this many objects.
 MAX_LISTED_OBJECTS = 20

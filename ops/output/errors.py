@@ -50,8 +50,3 @@ def require_cryptography(what: str) -> None:
     if importlib.util.find_spec("fcntl") is None:
         raise CommandError(f"{what} needs Linux or macOS", 2)
     require_extras(what, "tls")
-
-
-def require_browse() -> None:
-    """Raise CommandError unless the packages for the web object browser are installed."""
-    require_extras("raftstorage browse", "browse")

@@ -127,7 +127,6 @@ def _exit_on_signals() -> Iterator[None]:
         return
 
     def end(number: int, frame: FrameType | None) -> NoReturn:
-        del frame
         sys.exit(128 + number)
 
     # Windows has no SIGHUP.

@@ -150,10 +150,8 @@ class Replicator:
             # The old and new source have different primaries. Switch only if the target is still at `last`,
             # because a transaction that arrived after the check may not exist in the new source.
             follow.expected_last_tid = last
-        before, role = (
-            role,
-            set_site_role(target, pb.Stand(follow=follow, following=following or role.following)),
-        )
+        before = role
+        role = set_site_role(target, pb.Stand(follow=follow, following=following or role.following))
         if before.following not in (b"", role.following):
             copy = read_position(target)  # the previous source may have delivered more until the switch
             last = copy.last_tid
@@ -215,9 +213,7 @@ class Replicator:
             match batch.stopped_at:
                 case pb.PackEvent() as event:
                     if not event.number or event.pack_steps > self._position.pack_steps:
-                        self._include_latest_packs(
-                            has_packs=not event.number
-                        )  # a backup does not number its packs
+                        self._include_latest_packs(has_packs=not event.number)  # a backup's packs have no numbers
                     self.send_update(pb.Stand(pack=event))
                     self._pack_steps = max(self._pack_steps, event.pack_steps)
                     self._packs = event.number

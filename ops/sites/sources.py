@@ -174,9 +174,8 @@ class ClusterSource(Source):
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._pending_tids: deque[bytes] = deque(
-            maxlen=MAX_TRACKED_LAG_TRANSACTIONS
-        )  # Tids that have been announced but not replicated yet.
+        # Tids that have been announced but not replicated yet.
+        self._pending_tids: deque[bytes] = deque(maxlen=MAX_TRACKED_LAG_TRANSACTIONS)
         self._test_restore_reported_at = 0.0
         self._rollback_epoch = 0  # the rollback epoch at the latest `check`
         cluster.invalidations.sink = self._on_invalidation

@@ -292,18 +292,12 @@ class Offloader:
             next_tid(start), stop, only_local_blobs=True
         ):
             for each in page.transactions:
-                yield (
-                    each.tid,
-                    [
-                        OffloadedBlob(
-                            BlobKey(database.folder, epoch.number, record.oid, each.tid),
-                            record.blob.size,
-                            record.blob.crc32c,
-                        )
-                        for record in each.records
-                        if record.blob.size >= max(1, self._settings.min_size)
-                    ],
-                )
+                blobs = []
+                for record in each.records:
+                    if record.blob.size >= max(1, self._settings.min_size):
+                        key = BlobKey(database.folder, epoch.number, record.oid, each.tid)
+                        blobs.append(OffloadedBlob(key, record.blob.size, record.blob.crc32c))
+                yield each.tid, blobs
 
     def _offload_database(
         self, epoch: Epoch, database: pb.TierDatabase, start: bytes, stop: bytes, result: PassResult

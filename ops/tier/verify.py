@@ -32,10 +32,9 @@ class Defect(NamedTuple):
 
 @dataclass
 class Verification:
-    """The number and size of the blobs that were checked, the totals that are expected, and the defects."""
+    """The number of blobs to check, the number and size of those that were checked, and the defects."""
 
     total_blobs: int
-    total_bytes: int
     blobs: int = 0
     bytes: int = 0
     defects: list[Defect] = field(default_factory=list)
@@ -63,7 +62,7 @@ def verify(
 
     cluster.confirm()
     databases = cluster.query().databases
-    result = Verification(sum(each.blobs for each in databases), sum(each.bytes for each in databases))
+    result = Verification(sum(each.blobs for each in databases))
     for database in databases:
         if not database.blobs:
             continue
