@@ -95,11 +95,7 @@ def list_collectable(addresses: str, chosen: Collection[str], timeout: float) ->
 
 
 def pack(
-    addresses: str,
-    tid: bytes,
-    collect: bool | None,
-    timeout: float,
-    on_progress: Callable[[pb.PackState], object],
+    addresses: str, tid: bytes, collect: bool | None, timeout: float, on_progress: Callable[[pb.PackState], object]
 ) -> pb.PackState:
     """Pack the database to `tid`, and return the final state when the leader has finished.
 

@@ -25,14 +25,7 @@ from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.tids import (
-    MAX_TID,
-    Z64,
-    format_tid_time,
-    next_tid,
-    previous_tid,
-    timestamp_tid,
-)
+from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid, previous_tid, timestamp_tid
 
 log = logging.getLogger(__name__)
 

@@ -168,11 +168,7 @@ def _host_san(host: str) -> x509.GeneralName:
 
 
 def _new_builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    public: ec.EllipticCurvePublicKey,
-    now: datetime.datetime,
-    days: float,
+    subject: x509.Name, issuer: x509.Name, public: ec.EllipticCurvePublicKey, now: datetime.datetime, days: float
 ) -> x509.CertificateBuilder:
     builder = x509.CertificateBuilder(
         issuer_name=issuer,

@@ -188,10 +188,7 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 @with_key_file
 def try_(
     place: BackupLocation,
-    from_: Annotated[
-        str,
-        database_option("--from", role="Report the result to this database", target=True),
-    ] = "",
+    from_: Annotated[str, database_option("--from", role="Report the result to this database", target=True)] = "",
     all_: Annotated[
         bool,
         typer.Option("--all", help="Fail unless the backup was made with --all, which is otherwise detected."),

@@ -73,8 +73,7 @@ def issue(
         typer.Argument(metavar="NAME...", help="Certificate names. Each gets a TLS directory of that name."),
     ] = None,
     role: Annotated[
-        list[str] | None,
-        typer.Option(help=f"reader, writer, operator or peer (for nodes). {_ROLE_HELP}"),
+        list[str] | None, typer.Option(help=f"reader, writer, operator or peer (for nodes). {_ROLE_HELP}")
     ] = None,
     host: Annotated[
         list[str] | None,

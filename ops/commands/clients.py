@@ -178,12 +178,7 @@ def _as_json(entry: ClientSessions) -> dict[str, Any]:
         ],
         "holds": [hold_as_json(hold) for hold in entry.holds()],
         "waits": [
-            {
-                "oid": wait.oid.hex(),
-                "class": wait.class_name,
-                "seconds": wait.seconds,
-                "holder": wait.holder.id,
-            }
+            {"oid": wait.oid.hex(), "class": wait.class_name, "seconds": wait.seconds, "holder": wait.holder.id}
             for wait in entry.waits()
         ],
     }

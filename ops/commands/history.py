@@ -22,14 +22,7 @@ from raftstorage.ops.arguments.options import (
 )
 from raftstorage.ops.connect.storages import locate_siblings, open_client, require_existing
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
-from raftstorage.proto.tids import (
-    MAX_TID,
-    TIME_FORMAT_HELP,
-    Z64,
-    parse_oid,
-    parse_point_in_time,
-    parse_tid,
-)
+from raftstorage.proto.tids import MAX_TID, TIME_FORMAT_HELP, Z64, parse_oid, parse_point_in_time, parse_tid
 from raftstorage.proto.util.text import format_count
 
 

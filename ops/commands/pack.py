@@ -41,8 +41,7 @@ WARNING_SECONDS = 10
 def pack(
     addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
     days: Annotated[
-        float | None,
-        duration_option("Keep the history of this many days. Default: 0.", unit="d"),
+        float | None, duration_option("Keep the history of this many days. Default: 0.", unit="d")
     ] = None,
     at: Annotated[
         str | None, typer.Option("--time", help=f"Keep the history from this time on: {TIME_FORMAT_HELP}.")

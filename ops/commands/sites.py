@@ -26,12 +26,7 @@ from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
-from raftstorage.ops.arguments.options import (
-    ChangedDatabaseOption,
-    ClusterTimeout,
-    JsonOption,
-    timeout_option,
-)
+from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, timeout_option
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.connect.storages import ClusterConnections, check_addresses, normalize_site
 from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError

@@ -8,11 +8,7 @@ import typer
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import admin
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
-from raftstorage.ops.arguments.options import (
-    ChangedDatabaseOption,
-    JsonOption,
-    LeaderTimeout,
-)
+from raftstorage.ops.arguments.options import ChangedDatabaseOption, JsonOption, LeaderTimeout
 from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError

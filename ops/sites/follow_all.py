@@ -13,12 +13,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
-from raftstorage.ops.sites.replicator import (
-    EXPECTED_ERRORS,
-    MAX_BACKOFF_SECONDS,
-    Connector,
-    reserve_as_secondary,
-)
+from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, MAX_BACKOFF_SECONDS, Connector, reserve_as_secondary
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
 
