@@ -235,10 +235,8 @@ class Tree:
             number = bisect_left(node.keys, True, key=lambda key: is_key_less(target, key))
             found = (*found, number)
             node = self._load_child(node.children[number], len(found))
-        return (
-            *found,
-            bisect_left(node.items[:: self._stride], True, key=lambda key: not is_key_less(key, target)),
-        )
+        keys = node.items[:: self._stride]
+        return (*found, bisect_left(keys, True, key=lambda key: not is_key_less(key, target)))
 
     def first_key(self) -> Any:
         return next((item.key for item in self.items()), None)

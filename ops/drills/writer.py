@@ -48,7 +48,6 @@ def open_storage(addresses: str, **options: Any) -> Any:
 
 def watch_input() -> threading.Event:
     """Return an event that is set when standard input is closed."""
-
     stop = threading.Event()
 
     def wait_for_end() -> None:
