@@ -43,8 +43,16 @@ def _render_plots(outcome: Outcome) -> str:
     import matplotlib as mpl
 
     svg = io.StringIO()
-    colors = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
-    with mpl.rc_context({"svg.fonttype": "none", **dict.fromkeys(colors, _GREY)}):
+    with mpl.rc_context(
+        {
+            "svg.fonttype": "none",
+            "text.color": _GREY,
+            "axes.edgecolor": _GREY,
+            "axes.labelcolor": _GREY,
+            "xtick.color": _GREY,
+            "ytick.color": _GREY,
+        }
+    ):
         metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))  # None omits the entry
         _draw_plots(outcome).savefig(svg, format="svg", transparent=True, metadata=metadata)
     document = svg.getvalue()
