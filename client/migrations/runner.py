@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 from importlib import import_module
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import transaction
 from persistent.mapping import PersistentMapping
@@ -34,6 +34,7 @@ from raftstorage.client.objects.strict import UntrackedChange
 from raftstorage.proto.tids import Z64, next_tid
 from transaction.interfaces import TransientError
 
+from ..objects import Connection, Database
 from ..objects.change_feed import ChangesLost
 from ..zodb import Broken, POSException
 from .scan import ClassFilter, iter_records, make_name_filter
@@ -47,9 +48,6 @@ from .state import (
     to_step_state,
 )
 from .steps import Step, Steps, load_steps
-
-if TYPE_CHECKING:
-    from ..objects import Connection, Database
 
 log = logging.getLogger(__name__)
 

@@ -9,14 +9,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from persistent.mapping import PersistentMapping
 
+from ..objects import Connection
 from .steps import Step
-
-if TYPE_CHECKING:
-    from ..objects import Connection
 
 #: The key in the root object under which the mapping from step number to step state is stored.
 ROOT_KEY = "raftstorage.migrations"

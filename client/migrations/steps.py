@@ -8,12 +8,11 @@ import pkgutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from persistent import Persistent
 
-if TYPE_CHECKING:
-    from ..objects import Connection
+from ..objects import Connection
 
 Stored = TypeVar("Stored", bound=Persistent)
 Result = TypeVar("Result")

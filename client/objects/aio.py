@@ -28,10 +28,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, overload
+from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from persistent import Persistent
-from raftstorage.client.errors import StorageBusy
+from raftstorage.client.errors import CommitOutcomeUnknown, StorageBusy
 from raftstorage.client.storage.commit.reservations import current_task, holds_reservation
 from raftstorage.client.storage.read.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
 from transaction.interfaces import TransientError
@@ -46,9 +46,6 @@ from .load_guard import LoadGuard
 from .opening import open as open_database
 from .retries import RetryPolicy
 from .strict import guard_thread_transaction
-
-if TYPE_CHECKING:
-    from raftstorage.client.errors import CommitOutcomeUnknown
 
 Result = TypeVar("Result")
 

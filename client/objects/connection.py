@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from persistent import Persistent, PickleCache
 from persistent.interfaces import IPersistentDataManager
@@ -26,24 +26,21 @@ from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
 from . import export as export_module
 from .changes.implicit_flush import UnfinishedObjects
 from .changes.read_set import ReadSet
+from .changes.savepoint_store import SavepointStore
 from .error_context import add_route_note, foreign_object_error, format_error, format_object
 from .history import revert as revert_module
 from .history.revert_plan import SharedPolicy
 from .indexes.state_table import IndexStateTable
 from .indexes.update import IndexUpdater
+from .interfaces import DatabaseContext
 from .load_guard import NotLoaded
-from .mvcc import HistoricalSnapshot
+from .mvcc import HistoricalSnapshot, Snapshot
 from .records.btrees import defer_load_error, has_lost_leaf, is_interior_node
 from .records.field_defaults import DefaultJar, add_missing_defaults
 from .records.kinds import is_collection
 from .records.serialize import RecordReader, RecordWriter
 from .strict import StrictChecker
 from .transaction import TransactionChanges, changes_same_cluster
-
-if TYPE_CHECKING:
-    from .changes.savepoint_store import SavepointStore
-    from .interfaces import DatabaseContext
-    from .mvcc import Snapshot
 
 #: An object's oid, record and serial, and a function that unpickles its state.
 FetchedRecord = tuple[bytes, bytes, bytes, Callable[[], Any]]

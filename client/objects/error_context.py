@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from persistent import Persistent
 from persistent.wref import WeakRef
@@ -21,10 +21,8 @@ from raftstorage.proto.tids import Z64
 
 from ..zodb import POSException
 from ..zodb.pickles import Pickler
+from .interfaces import ObjectReader
 from .records.btrees import is_tree
-
-if TYPE_CHECKING:
-    from .interfaces import ObjectReader
 
 #: The number of values to visit when searching for an object's path. This takes a few milliseconds.
 MAX_PATH_SEARCH_VALUES = 10_000

@@ -17,22 +17,20 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 from persistent import Persistent
 from raftstorage.proto.records import references
 
 from ..zodb import Broken, POSException
 from .error_context import format_error
+from .indexes.update import IndexingConnection
+from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
 from .records.conflict_resolution import PersistentReference, dump_record
 from .records.graph import PREFETCH_BATCH_SIZE
 from .records.index_state import attributes_in, pop_index_state
 from .records.kinds import is_blob, is_collection_record
 from .records.serialize import Unpickler
-
-if TYPE_CHECKING:
-    from .indexes.update import IndexingConnection
-    from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
 
 log = logging.getLogger(__name__)
 

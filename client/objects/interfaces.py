@@ -7,16 +7,15 @@ classes, so that the imports have no cycle.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from persistent import Persistent, PickleCache
+from persistent import Persistent, PickleCache
 
-    from .changes.commit_plan import CommitPlan
-    from .changes.read_set import ReadSet
-    from .changes.savepoint_store import SavepointStore
-    from .mvcc import Snapshot
-    from .records.classes import ClassResolver
+from .changes.commit_plan import CommitPlan
+from .changes.read_set import ReadSet
+from .changes.savepoint_store import SavepointStore
+from .mvcc import Snapshot
+from .records.classes import ClassResolver
 
 
 class DatabaseContext(Protocol):

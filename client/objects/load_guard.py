@@ -6,14 +6,12 @@ import asyncio
 import json
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..zodb import POSException
 from .error_context import BTREE_NODE, Route, find_route, format_dotted_path, format_object, format_route
+from .interfaces import ObjectReader
 from .records.btrees import is_interior_node
-
-if TYPE_CHECKING:
-    from .interfaces import ObjectReader
 
 log = logging.getLogger(__name__)
 

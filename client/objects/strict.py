@@ -18,7 +18,7 @@ from inspect import getattr_static
 from io import BytesIO
 from threading import get_ident
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import transaction
 from persistent import Persistent
@@ -40,11 +40,9 @@ from .error_context import (
     format_route,
     is_container,
 )
+from .interfaces import ObjectWriter
+from .records.classes import ClassResolver
 from .records.serialize import Unpickler
-
-if TYPE_CHECKING:
-    from .interfaces import ObjectWriter
-    from .records.classes import ClassResolver
 
 #: A stand-in for the class pickle that precedes the state in a record.
 DUMMY_CLASS_PICKLE = dumps(None)

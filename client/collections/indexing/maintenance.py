@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection as Sized
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from raftstorage.client.objects.indexes.update import IndexDelta
 from raftstorage.client.objects.records.index_state import IndexEntries, entries_of, set_entries
 from raftstorage.proto.tids import Z64
 
@@ -15,9 +16,6 @@ from ..index_trees import Entries, Uniques, as_keys, remove_key, tree_keys, uniq
 from ..text.tokenizer import word_weights
 from .references import require_unreferenced
 from .unique import check_unique, claimed_keys
-
-if TYPE_CHECKING:
-    from raftstorage.client.objects.indexes.update import IndexDelta
 
 
 def update_indexes(index_set: IndexSet, changes: Sized[IndexDelta], *, checks_references: bool) -> None:

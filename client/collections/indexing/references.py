@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client.objects.error_context import format_object
+from raftstorage.client.objects.indexes.audit import PastMemberships
 from raftstorage.client.objects.records.index_state import (
     PART_OF,
     WANTED_BY,
@@ -23,9 +24,6 @@ from ..errors import StillReferred
 from ..index_set import IndexedCollection, IndexSet
 from ..index_trees import Uniques, as_keys, leaf_of
 from ..sort_keys import OBJECT, references_in
-
-if TYPE_CHECKING:
-    from raftstorage.client.objects.indexes.audit import PastMemberships
 
 
 def track_references(

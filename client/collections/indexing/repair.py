@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain, islice, repeat
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
+from raftstorage.client.objects.connection import Connection
 from raftstorage.client.objects.error_context import format_object
 from raftstorage.client.objects.indexes.audit import find_changed_members
 from raftstorage.client.objects.records.index_state import IndexEntries, entries_of, state_of
@@ -23,9 +24,6 @@ from ..sort_keys import display_value
 from ..text.tokenizer import word_weights
 from ..unloading import Unloader
 from .automatic_keys import number_member
-
-if TYPE_CHECKING:
-    from raftstorage.client.objects.connection import Connection
 
 #: Number of members or index entries processed in one transaction.
 BATCH_SIZE = 1000

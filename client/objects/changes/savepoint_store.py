@@ -6,15 +6,12 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raftstorage.client.zodb import POSException, blob
 
+from ..mvcc import Snapshot
 from .commit_plan import PendingRecord
-
-if TYPE_CHECKING:
-    from ..mvcc import Snapshot
-
 
 #: Savepoint records beyond this total size are moved from memory to a temporary file.
 MAX_MEMORY_BYTES = 1 << 20

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstorage.client.zodb import POSException
 
+from ..interfaces import DatabaseContext
 from ..records.btrees import is_tree
 from ..records.graph import decode_record, load_record
 from ..records.kinds import is_tree_record
-
-if TYPE_CHECKING:
-    from ..interfaces import DatabaseContext
 
 #: A deeper tree is corrupt, and may contain a cycle.
 MAX_TREE_DEPTH = 64

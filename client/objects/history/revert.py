@@ -6,7 +6,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from persistent import Persistent
 from raftstorage.client.backup.storage import BackupStorage, get_archive
@@ -17,6 +17,8 @@ from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_ep
 from raftstorage.proto.records import references
 
 from ..export import require_persistent
+from ..indexes.update import IndexingConnection
+from ..interfaces import ObjectReader
 from ..mvcc import current_serial
 from ..records.graph import iter_prefetched, load_record, traverse
 from ..records.index_state import (
@@ -31,10 +33,6 @@ from ..records.index_state import (
 )
 from ..records.kinds import is_blob, is_index_record, is_tree_record
 from .revert_plan import RevertPlan, RevertRefused, SharedPolicy, describe_object, describe_shared, plan_revert
-
-if TYPE_CHECKING:
-    from ..indexes.update import IndexingConnection
-    from ..interfaces import ObjectReader
 
 
 def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolicy) -> Any:

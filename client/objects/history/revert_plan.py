@@ -12,13 +12,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, get_args
+from typing import Any, Literal, get_args
 
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import may_have_attribute
 from raftstorage.proto.tids import Z64
 
 from ..error_context import format_object
+from ..interfaces import ObjectReader
 from ..records.graph import (
     PARENT_ATTRIBUTES,
     Edges,
@@ -30,9 +31,6 @@ from ..records.graph import (
     traverse,
 )
 from ..records.kinds import is_blob, is_collection_record, is_index_record
-
-if TYPE_CHECKING:
-    from ..interfaces import ObjectReader
 
 SharedPolicy = Literal["include", "skip", "refuse"]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice, product, takewhile
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import transaction
 from raftstorage.client.objects.records.classes import ClassResolver
@@ -25,17 +25,14 @@ from ..changes.commit_plan import CommitPlan, PendingRecord
 from ..error_context import MEMBERS_STEP, find_route, format_object, format_route
 from ..indexes.audit import audit
 from ..indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
-from ..mvcc import current_serial
+from ..interfaces import DatabaseContext, ObjectReader
+from ..mvcc import Snapshot, current_serial
 from ..records.conflict_resolution import ConflictResolver, recomputes_entries
 from ..records.graph import decode_record, load_record
 from ..records.index_state import INDEXED, protected_memberships
 from ..records.kinds import is_collection_record, is_index_record
 from .btree_undo import require_ordered_trees
 from .entries import undo_id
-
-if TYPE_CHECKING:
-    from ..interfaces import DatabaseContext, ObjectReader
-    from ..mvcc import Snapshot
 
 #: The maximum number of objects that an UndoError lists as preventing the undo.
 MAX_LISTED_OBJECTS = 20

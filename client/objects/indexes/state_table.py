@@ -7,12 +7,10 @@ replaces or clears attributes therefore cannot see or change them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ..interfaces import ObjectWriter
 from ..records.index_state import BROKEN_STATE, INDEX_STATE_ATTRIBUTES, attributes_in, pop_index_state
-
-if TYPE_CHECKING:
-    from ..interfaces import ObjectWriter
 
 #: The table is pruned when its size exceeds twice the number of loaded objects plus this slack.
 PRUNE_SLACK_ENTRIES = 100

@@ -10,21 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftstorage.client.storage.guards import veto_commit
 from raftstorage.client.zodb import Broken, POSException
 
 from ..changes.change_watcher import ChangeWatcher
+from ..changes.implicit_flush import UnfinishedObjects
 from ..error_context import format_object
 from ..interfaces import ObjectWriter
 from ..records.index_state import INDEXED, PART_OF, WAITING, IndexEntries, entries_of, get_index_state, set_entries
 from ..records.kinds import is_collection, is_collection_record
-
-if TYPE_CHECKING:
-    from ..changes.implicit_flush import UnfinishedObjects
-    from ..strict import StrictChecker
-    from .state_table import IndexStateTable
+from ..strict import StrictChecker
+from .state_table import IndexStateTable
 
 #: A query flushes a transaction that has more unsaved objects, to bound its time and memory.
 MAX_UNFLUSHED_CHANGES = 1000

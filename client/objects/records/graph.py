@@ -6,15 +6,14 @@ import copyreg
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import may_have_attribute, references
 from raftstorage.proto.tids import Z64
 
-if TYPE_CHECKING:
-    from ..interfaces import ObjectReader
-    from ..mvcc import Snapshot
+from ..interfaces import ObjectReader
+from ..mvcc import Snapshot
 
 #: The number of records to prefetch per round trip.
 PREFETCH_BATCH_SIZE = 1000

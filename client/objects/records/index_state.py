@@ -23,16 +23,14 @@ import pickle
 from collections import Counter
 from collections.abc import Mapping
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.pickles import PROTOCOL, PeekableBytes
 from raftstorage.proto.records import may_have_attribute
 
+from ..interfaces import ObjectReader
 from .graph import load_record, read_placeholder_state
-
-if TYPE_CHECKING:
-    from ..interfaces import ObjectReader
 
 INDEXED = "__indexed__"
 PART_OF = "__part_of__"

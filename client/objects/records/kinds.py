@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from raftstorage.client.zodb import Broken, blob
 from raftstorage.proto.records import RecordClass, may_have_attribute, record_class
 
 from .btrees import is_tree_class
+from .classes import ClassResolver
 from .graph import read_placeholder_state
 from .index_state import INDEX_MODULE, attributes_in
-
-if TYPE_CHECKING:
-    from .classes import ClassResolver
 
 #: The attributes that the collections of all releases store.
 COLLECTION_ATTRIBUTES = frozenset({"_of", "_indexes", "_trees", "_members", "_counts"})

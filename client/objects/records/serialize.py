@@ -15,7 +15,7 @@ import pickle
 from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from persistent import Persistent, PickleCache
 from persistent.wref import WeakRef, WeakRefMarker
@@ -24,10 +24,8 @@ from raftstorage.client.zodb.pickles import PROTOCOL, PeekableBytes, Pickler, re
 from transaction.interfaces import TransientError
 
 from ..error_context import add_route_note, current_definition, format_error, unpicklable_error
+from ..interfaces import ObjectReader, ObjectWriter
 from .classes import ClassResolver, as_persistent_class
-
-if TYPE_CHECKING:
-    from ..interfaces import ObjectReader, ObjectWriter
 
 #: The most common types in a state. Their values never have an oid.
 _PLAIN_TYPES = frozenset({str, int, float, bool, type(None), bytes, list, dict, tuple, set, frozenset})
