@@ -446,18 +446,7 @@ class AsyncDatabase:
                 await asyncio.sleep(pause)
 
     async def commit_outcome(self, error: CommitOutcomeUnknown) -> bytes:
-        """Resolve a commit whose outcome is unknown, as `Database.commit_outcome` does.
-
-        Args:
-            error: The exception that the commit raised.
-
-        Returns:
-            The tid of the committed transaction.
-
-        Raises:
-            ConflictError: The transaction was not committed.
-            CommitOutcomeUnknown: Still no node can confirm the outcome.
-        """
+        """Resolve a commit whose outcome is unknown and return its tid, as `Database.commit_outcome` does."""
         return await self.call(lambda _: self.database.commit_outcome(error))
 
     def changes(

@@ -29,18 +29,7 @@ def dump_jsonl(
 ) -> int:
     """Write members to a JSON Lines file in UTF-8. A reference to a member of a collection is written as its key.
 
-    Args:
-        members: A collection, a query, or any other iterable of objects or dictionaries, such as `query.values()`.
-        file: A path, or an open file. A text file keeps its own encoding. Nothing is written if a member cannot be
-            converted.
-        attributes: The attributes to write. By default, all stored attributes are written.
-        references: For an attribute whose objects are in several collections, the collection whose key to write.
-
-    Returns:
-        The number of members that were written.
-
-    Raises:
-        TypeError: An attribute holds a value that cannot be written.
+    The arguments, the result and the errors are those of `dump_csv`.
     """
     with prepare_dump(members, attributes, references) as dump, write_text(file) as output:
         for _, record in dump.records:
@@ -61,22 +50,7 @@ def load_jsonl(
 ) -> int:
     """Add a new member for each line of a JSON Lines file. Either all lines are loaded, or none.
 
-    Args:
-        collection: The collection to add to. The annotations of its members' class give the attributes' types.
-        file: A path, or an open file.
-        update: Whether a line with the key of a member sets that member's attributes, instead of being refused.
-        references: For each attribute that refers to other members, the collection in which to look up the keys.
-        types: The types of attributes that have no annotation, as in `{"total": Decimal | None}`.
-        columns: The attribute for each name in the file that differs from it, or None to skip the name.
-        encoding: The encoding of a file that is not in UTF-8 and has no byte order mark.
-
-    Returns:
-        The number of members that were added or updated.
-
-    Raises:
-        InvalidFile: A value is invalid or ambiguous, or violates a constraint. Nothing was changed.
-        ConnectionStateError: The collection is not in a database yet.
-        TypeError: `update` is true, but the collection has no key.
+    The arguments, the result and the errors are those of `load_csv`, with a line in place of a row.
     """
     loader = Loader(collection, types, references, columns, update=update)
     parsers: dict[str, Parser] = {}

@@ -21,7 +21,9 @@ class Groups:
     """The matches of a query, grouped by attributes. It is returned by `Query.group_by`.
 
     Each aggregate returns a dictionary with one item per group, in ascending order. Its key is the value that the
-    group's members hold, which may be None, or a tuple of values if there are several attributes.
+    group's members hold, which may be None, or a tuple of values if there are several attributes. The arguments
+    and errors are those of the `Query` method with the same name, and `default` is the result for a group without
+    values.
 
     Args:
         select: Runs the query.
@@ -43,82 +45,23 @@ class Groups:
         return label_groups(by, counts)
 
     def sum(self, name: str, *, default: Any = None) -> dict[Any, Any]:
-        """Return the sum of an attribute in each group, as `Query.sum` computes it.
-
-        Args:
-            name: The attribute. Members in which it is None are ignored.
-            default: The result for a group without values.
-
-        Returns:
-            The sum of each group.
-
-        Raises:
-            AttributeError: No member has the attribute.
-            TypeError: The values cannot be added.
-        """
+        """Return the sum of an attribute in each group, as `Query.sum` computes it."""
         return self._add_up(name, default, is_average=False)
 
     def avg(self, name: str, *, default: Any = None) -> dict[Any, Any]:
-        """Return the average of an attribute in each group, as `Query.avg` computes it.
-
-        Args:
-            name: The attribute. Members in which it is None are ignored.
-            default: The result for a group without values.
-
-        Returns:
-            The average of each group.
-
-        Raises:
-            AttributeError: No member has the attribute.
-            TypeError: The values cannot be added.
-        """
+        """Return the average of an attribute in each group, as `Query.avg` computes it."""
         return self._add_up(name, default, is_average=True)
 
     def min(self, name: str, *, default: Any = None) -> dict[Any, Any]:
-        """Return the minimum of an attribute in each group, as `Query.min` computes it.
-
-        Args:
-            name: The attribute. Members in which it is None are ignored.
-            default: The result for a group without values.
-
-        Returns:
-            The minimum of each group.
-
-        Raises:
-            AttributeError: No member has the attribute.
-            TypeError: The attribute is not a single sortable value.
-        """
+        """Return the minimum of an attribute in each group, as `Query.min` computes it."""
         return self._find_extremes(name, default, is_max=False)
 
     def max(self, name: str, *, default: Any = None) -> dict[Any, Any]:
-        """Return the maximum of an attribute in each group, as `Query.max` computes it.
-
-        Args:
-            name: The attribute. Members in which it is None are ignored.
-            default: The result for a group without values.
-
-        Returns:
-            The maximum of each group.
-
-        Raises:
-            AttributeError: No member has the attribute.
-            TypeError: The attribute is not a single sortable value.
-        """
+        """Return the maximum of an attribute in each group, as `Query.max` computes it."""
         return self._find_extremes(name, default, is_max=True)
 
     def distinct(self, name: str) -> dict[Any, list[Any]]:
-        """Return the different values of an attribute in each group, as `Query.distinct` computes them.
-
-        Args:
-            name: The attribute.
-
-        Returns:
-            The sorted values of each group.
-
-        Raises:
-            AttributeError: No member has the attribute.
-            TypeError: A value cannot be indexed.
-        """
+        """Return the sorted, different values of an attribute in each group, as `Query.distinct` computes them."""
         selection, by = self._run()
         return label_groups(by, find_distinct(selection, by, name))
 
@@ -127,9 +70,6 @@ class Groups:
 
         Args:
             aggregate: The attribute to aggregate, or None for `count`.
-
-        Returns:
-            A readable description.
         """
         return self._select().explain([*self._names, *([] if aggregate is None else [aggregate])])
 

@@ -100,14 +100,11 @@ class Condition:
 
 
 def between(low: Any, high: Any) -> Condition:
-    """Match values from `low` to `high`, both inclusive.
+    """Return a condition for `find` that matches values from `low` to `high`, both inclusive.
 
     Args:
         low: The lower bound.
         high: The upper bound. A date includes its whole day.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The bounds cannot be compared with each other, or cannot be indexed.
@@ -120,13 +117,10 @@ def between(low: Any, high: Any) -> Condition:
 
 
 def above(value: Any) -> Condition:
-    """Match values greater than `value`.
+    """Return a condition for `find` that matches values greater than `value`.
 
     Args:
         value: The exclusive lower bound. For a date, matches start on the next day.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The value has no order (None, NaN, an Enum member or a persistent object), or cannot be indexed.
@@ -136,13 +130,10 @@ def above(value: Any) -> Condition:
 
 
 def at_least(value: Any) -> Condition:
-    """Match values greater than or equal to `value`.
+    """Return a condition for `find` that matches values greater than or equal to `value`.
 
     Args:
         value: The inclusive lower bound.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The value has no order (see `above`), or cannot be indexed.
@@ -152,13 +143,10 @@ def at_least(value: Any) -> Condition:
 
 
 def below(value: Any) -> Condition:
-    """Match values less than `value`. An attribute that is None does not match.
+    """Return a condition for `find` that matches values less than `value`, but not None.
 
     Args:
         value: The exclusive upper bound.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The value has no order (see `above`), or cannot be indexed.
@@ -168,13 +156,10 @@ def below(value: Any) -> Condition:
 
 
 def at_most(value: Any) -> Condition:
-    """Match values less than or equal to `value`. An attribute that is None does not match.
+    """Return a condition for `find` that matches values less than or equal to `value`, but not None.
 
     Args:
         value: The inclusive upper bound. A date includes its whole day.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The value has no order (see `above`), or cannot be indexed.
@@ -184,7 +169,7 @@ def at_most(value: Any) -> Condition:
 
 
 def one_of(*values: Any) -> Condition:
-    """Match any of several values, like SQL's `IN`.
+    """Return a condition for `find` that matches any of several values, like SQL's `IN`.
 
     A single argument that is both a container and a valid value, such as a tuple, matches itself or any of its
     elements. A persistent mapping or folder matches only itself.
@@ -192,9 +177,6 @@ def one_of(*values: Any) -> Condition:
     Args:
         *values: The values, as in `one_of("red", "green")`; one iterable of values, as in `one_of(colours)`; or
             one query, as in `one_of(authors.find(country="FR"))`.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: A value cannot be indexed.
@@ -222,15 +204,12 @@ def _is_value_list(argument: Any) -> bool:
 
 
 def starts_with(text: str) -> Condition:
-    """Match strings that start with a prefix.
+    """Return a condition for `find` that matches strings that start with a prefix.
 
     The comparison is case-sensitive. For an attribute declared with `nocase`, it ignores case and accents.
 
     Args:
         text: The prefix.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: `text` is not a string.
@@ -241,13 +220,10 @@ def starts_with(text: str) -> Condition:
 
 
 def not_(value: Any) -> Condition:
-    """Negate a value or a condition, as in `not_(None)` or `not_(between(1, 5))`.
+    """Return the negation of a value or a condition for `find`, as in `not_(None)` or `not_(between(1, 5))`.
 
     Args:
         value: The value to exclude, or the condition whose matches to exclude.
-
-    Returns:
-        A condition to pass to `find`.
 
     Raises:
         TypeError: The value cannot be indexed.

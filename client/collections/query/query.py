@@ -55,14 +55,11 @@ class Query(Generic[Member]):
     # ---- filtering -----------------------------------------------------------------------------------------
 
     def find(self, **conditions: Any) -> Query[Member]:
-        """Narrow the query to the members that also match all of these conditions.
+        """Return a new query, narrowed to the members that also match all of these conditions.
 
         Args:
             **conditions: A value or a condition for each attribute, as in `find(author=ada,
                 published=between(1990, 1999))`. A container attribute matches if any of its items does.
-
-        Returns:
-            A new query.
 
         Raises:
             TypeError: A value cannot be indexed.
@@ -74,14 +71,11 @@ class Query(Generic[Member]):
         return self._replace(_plan=plan_and(self._plan, *plans)) if plans else self
 
     def search(self, text: str) -> Query[Member]:
-        """Narrow the query with a full-text search. The best matches come first, unless `order_by` is used.
+        """Return a new query, narrowed by a full-text search. Without `order_by`, the best matches come first.
 
         Args:
             text: The search, such as `objects "two words" begin* -without`. It may use `and`, `or`, `not` and
                 parentheses.
-
-        Returns:
-            A new query.
 
         Raises:
             TypeError: `text` is not a string.
@@ -104,16 +98,13 @@ class Query(Generic[Member]):
     # ---- sorting and paging --------------------------------------------------------------------------------
 
     def order_by(self, *names: str, reverse: bool = False) -> Query[Member]:
-        """Sort the results, as in `order_by("author", "-published")`.
+        """Return a new query with sorted results, as in `order_by("author", "-published")`.
 
         Args:
             *names: The attributes to sort by. A leading "-" means descending. A dotted name such as
                 "customer.name" follows a reference, which loads the matching members. Without names, members are
                 sorted by id, which is roughly the order of their creation.
             reverse: Whether to reverse the whole order.
-
-        Returns:
-            A new query.
 
         Raises:
             TypeError: A name is not a string.
@@ -127,16 +118,13 @@ class Query(Generic[Member]):
         return self._replace(_by=by, _reverse=reverse)
 
     def after(self, member: Member) -> Query[Member]:
-        """Select the members that sort after `member`, for keyset pagination.
+        """Return a new query for the members that sort after `member`, for keyset pagination.
 
         The position comes from the member's current attributes. If those changed since the previous page was read,
         this page skips or repeats members. `page` does not have this problem.
 
         Args:
             member: The last member of the previous page.
-
-        Returns:
-            A new query.
 
         Raises:
             TypeError: `member` is not a persistent object in a database.
@@ -156,9 +144,6 @@ class Query(Generic[Member]):
         Args:
             size: The maximum number of members on the page.
             cursor: The `next` or `previous` of an earlier page. None or "" selects the first page.
-
-        Returns:
-            The page.
 
         Raises:
             InvalidCursor: The cursor was altered, or belongs to another collection or sort order.
@@ -291,9 +276,6 @@ class Query(Generic[Member]):
 
         Args:
             aggregate: An attribute. If given, describe how `sum`, `avg`, `min`, `max` and `distinct` read it.
-
-        Returns:
-            A readable description.
         """
         if aggregate is not None:
             return self._select().explain([aggregate])
@@ -312,9 +294,6 @@ class Query(Generic[Member]):
         Args:
             name: The attribute. Members in which it is None are ignored.
             default: The result if there are no values.
-
-        Returns:
-            The sum, or `default`.
 
         Raises:
             AttributeError: No member has the attribute.
