@@ -304,9 +304,7 @@ class _StepRunner:
         step = self._step
         run = partial(self._transactions.run, note=self._note)
         for number in run(lambda connection: (get_state(connection, step.number) or {}).get("rebuild", ())):
-            from raftstorage.client.collections.indexing.repair import (
-                rebuild,  # Collections are an optional dependency.
-            )
+            from ..collections.indexing.repair import rebuild  # only programs that use collections load them
 
             try:
                 rebuild(run, number.to_bytes(8))

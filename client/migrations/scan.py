@@ -97,21 +97,18 @@ def make_name_filter(names: Iterable[str], classes: ClassResolver) -> Callable[[
     The name may be the record's own class, a class in its state, or the class of an object that it refers to. The
     predicate searches the raw bytes, so a similar string can cause a false positive.
     """
-
-    names = list(names)
-    globals_ = [b"c%s\n" % each.encode() for each in names]
+    whole_names: list[bytes] = []
     pairs = []
     for each in names:
         module, _, name = each.rpartition(".")
-        globals_.append(b"c%s\n%s\n" % (module.encode(), name.encode()))
+        whole_names += [b"c%s\n" % each.encode(), b"c%s\n%s\n" % (module.encode(), name.encode())]
+        whole_names += _pickled_strings(each)
         pairs.append((_pickled_strings(module), _pickled_strings(name)))
-    modules = [text for each in names for text in _pickled_strings(each)]
 
     def has_name(record: bytes) -> bool:
         return (
             is_collection_record(record, classes)  # A collection stores its members' class name as a string.
-            or any(each in record for each in globals_)
-            or any(each in record for each in modules)
+            or any(each in record for each in whole_names)
             or any(all(any(text in record for text in part) for part in pair) for pair in pairs)
         )
 

@@ -271,7 +271,7 @@ class Connection:
         if not self._has_advanced:
             self._advance(sync=False)
         if others:
-            for each in self._other_connections():
+            for each in [each for each in self.connections.values() if each is not self]:
                 each.open(transaction_manager, others=False)
 
     def close(self) -> None:
@@ -395,9 +395,6 @@ class Connection:
             found = self.connections[name] = self._database.databases[name].connect_secondary(self)
             found.connections = self.connections
         return found
-
-    def _other_connections(self) -> Iterator[Connection]:
-        return (each for each in list(self.connections.values()) if each is not self)
 
     def _require_open(self) -> None:
         if self.transaction_manager is None:

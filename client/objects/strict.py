@@ -152,10 +152,9 @@ class _Comparison:
     def _compare_objects(self, then: Any, now: Any) -> Difference | None:
         """Compare two objects by their `__reduce_ex__` results: callable, arguments, state and items."""
         try:
-            parts = [(*each.__reduce_ex__(3), None, None, None)[:5] for each in (then, now)]
-            (make, arguments, state, items, pairs), (make_now, arguments_now, state_now, items_now, pairs_now) = (
-                parts
-            )
+            old, new = [(*each.__reduce_ex__(3), None, None, None)[:5] for each in (then, now)]
+            make, arguments, state, items, pairs = old
+            make_now, arguments_now, state_now, items_now, pairs_now = new
         except Exception:
             return None if then == now else Difference((), now)
         if make != make_now or (self.compare(arguments, arguments_now) and not _is_same_value(then, now)):

@@ -33,8 +33,8 @@ MAX_PROBLEMS = 1000
 MAX_REBUILD_ATTEMPTS = 3
 
 #: Calls a function in a transaction, as `Database.run` does.
-RunTransaction = Callable[[Callable[["Connection"], Any]], Any]
-#: The attribute of a collection that holds the tree, until a rebuild finishes.
+RunTransaction = Callable[[Callable[[Connection], Any]], Any]
+#: The attribute of a collection that holds the tree of `RebuildProgress`, until a rebuild finishes.
 PROGRESS_ATTRIBUTE = "_rebuild_progress"
 
 
@@ -207,7 +207,9 @@ def _begin(oid: bytes, connection: Connection) -> dict[str, bytes]:
         collection.reindex()
         connection.flush()
     collection.upgrade_text_index()
-    start_tracking(collection)
+    indexes = collection.index_set().indexes.values()
+    if _find_progress_tree(collection) is None and not all(index.is_ready for index in indexes):
+        setattr(collection, PROGRESS_ATTRIBUTE, Uniques())  # concurrent rebuilds share the tree
     return {name: tree._p_oid for name, tree in collection.index_set().trees.items()}
 
 
@@ -283,7 +285,8 @@ def _finish(
     if is_unique and has_filled_index and not progress.has_all_batches(collection):
         return False
     collection.finish_rebuild(trees, is_unique=is_unique)
-    stop_tracking(collection)
+    if _find_progress_tree(collection) is not None:
+        delattr(collection, PROGRESS_ATTRIBUTE)
     return True
 
 
@@ -302,13 +305,13 @@ class RebuildProgress:
 
     def record_batch(self, collection: Any) -> None:
         """Record the current batch, unless an earlier batch is missing."""
-        tree, key = _find_tree(collection), self._make_key(collection)
+        tree, key = _find_progress_tree(collection), self._make_key(collection)
         if tree is not None and tree.get(key, 0) == self.batch_number - 1:
             tree[key] = self.batch_number
 
     def has_all_batches(self, collection: Any) -> bool:
         """Return whether no batch is missing. If so, the transaction conflicts with a concurrent revert."""
-        tree, key = _find_tree(collection), self._make_key(collection)
+        tree, key = _find_progress_tree(collection), self._make_key(collection)
         if tree is None or tree.get(key) != self.batch_number:
             return False
         collection._p_jar.read_set.add_exclusive(leaf_of(tree, key))
@@ -319,17 +322,5 @@ class RebuildProgress:
         return self._id, *sorted(name for name, index in collection.index_set().indexes.items() if index.protects)
 
 
-def start_tracking(collection: Any) -> None:
-    """Create the tree if the collection has an index to fill. Concurrent rebuilds share the tree."""
-    indexes = collection.index_set().indexes.values()
-    if _find_tree(collection) is None and not all(index.is_ready for index in indexes):
-        setattr(collection, PROGRESS_ATTRIBUTE, Uniques())
-
-
-def stop_tracking(collection: Any) -> None:
-    if _find_tree(collection) is not None:
-        delattr(collection, PROGRESS_ATTRIBUTE)
-
-
-def _find_tree(collection: Any) -> Any:
+def _find_progress_tree(collection: Any) -> Any:
     return state_of(collection).get(PROGRESS_ATTRIBUTE)

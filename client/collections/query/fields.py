@@ -57,10 +57,6 @@ class Field:
             column = self._follow(column, position)
         return column
 
-    def keys(self, column: list[Any]) -> list[Sequence[Key]]:
-        """Return the keys by which each member is compared: one key, or for a container, one key per item."""
-        return [list(items) for items in self.values_by_key(column)]
-
     def values_by_key(self, column: list[Any]) -> list[dict[Key, Any]]:
         """Return each member's value, or the items of its container, by key."""
         if not self._rest:

@@ -221,14 +221,14 @@ class Order:
     def _positions_in(self, columns: list[list[Any]], member_ids: list[int]) -> list[Position]:
         keys = []
         for field, column in zip(self._fields, columns, strict=True):
-            found = field.keys(column)
+            found = field.values_by_key(column)
             for member_id, of_member in zip(member_ids, found, strict=True):
                 if len(of_member) != 1:
                     raise TypeError(
                         f"cannot sort member 0x{member_id:016x} by {field.name}: the attribute is not a single "
                         "sortable value"
                     )
-            keys.append(map(itemgetter(0), found))
+            keys.append(chain.from_iterable(found))
         return list(zip(*keys, member_ids, strict=True))
 
     def _is_after(self, position: Position) -> bool:

@@ -194,10 +194,7 @@ def _describe_failures(database: DatabaseContext, error: POSException.UndoError)
     with database.connect(transaction.TransactionManager()) as connection:
         for oid, each in islice(failures, MAX_LISTED_OBJECTS):
             reason = getattr(each, "_reason", str(each))
-            if oid is None:
-                yield reason
-                continue
-            yield f"{_describe_object(connection, oid)}: {reason}"
+            yield reason if oid is None else f"{_describe_object(connection, oid)}: {reason}"
     if len(failures) > MAX_LISTED_OBJECTS:
         yield f"and {format_count(len(failures) - MAX_LISTED_OBJECTS, 'more object')}"
 
