@@ -65,9 +65,6 @@ class Steps:
             number: The step's unique number, 0 or more. Steps run in ascending order.
             cls: A persistent class. Instances of its subclasses are included.
 
-        Returns:
-            A decorator that registers the function and returns it unchanged.
-
         Raises:
             TypeError: `cls` is not a persistent class, `number` is invalid, or the function is a coroutine or
                 generator function.
@@ -87,9 +84,6 @@ class Steps:
 
         Args:
             number: The step's unique number, 0 or more. Steps run in ascending order.
-
-        Returns:
-            A decorator that registers the function and returns it unchanged.
 
         Raises:
             TypeError: `number` is invalid, or the function is a coroutine or generator function.

@@ -377,9 +377,6 @@ class AsyncDatabase:
         Args:
             note: The description to store with the transaction.
 
-        Yields:
-            The transaction's `AsyncConnection`.
-
         Raises:
             ConflictError: Another transaction changed the same objects. Use `run` to retry automatically.
             StorageBusy: No worker thread became free within `transactions_timeout`.

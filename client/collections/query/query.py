@@ -242,10 +242,7 @@ class Query(Generic[Member]):
         return [dict(zip(names, row, strict=True)) for row in zip(*values, strict=True)]
 
     def delete(self) -> int:
-        """Remove all matching members from the collection.
-
-        Returns:
-            The number of members that were removed.
+        """Remove all matching members from the collection, and return their number.
 
         Raises:
             StillReferred: A foreign key refers to one of the members. No member was removed.
