@@ -161,11 +161,7 @@ class BackupStorage:
 
     @_retry_with_latest_manifest
     def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
-        """Load the revision of an object that was current just before a tid.
-
-        Args:
-            oid: The object's id.
-            tid: The exclusive upper bound.
+        """Load the revision of an object that was current just before `tid`.
 
         Returns:
             The record, its tid, and the tid of the next revision (None for the latest). Returns None instead if
@@ -228,14 +224,7 @@ class BackupStorage:
             return None if found is None or found[1].tid != serial else found[0].load(found[1])
 
     def history(self, oid: bytes, size: int = 1) -> list[dict[str, Any]]:
-        """Return the history of an object.
-
-        Args:
-            oid: The object's id.
-            size: The maximum number of revisions.
-
-        Returns:
-            One dict per revision, newest first, with the keys that `IStorage.history` defines.
+        """Return up to `size` revisions of an object, newest first, with the keys of `IStorage.history`.
 
         Raises:
             POSKeyError: The object is not in the backup.
@@ -259,18 +248,7 @@ class BackupStorage:
 
     @_retry_with_latest_manifest
     def revisions(self, oid: bytes, size: int) -> list[pb.Revision]:
-        """Return the history of an object as protobuf messages, without unpickling transaction extensions.
-
-        Args:
-            oid: The object's id.
-            size: The maximum number of revisions.
-
-        Returns:
-            The revisions, newest first, in the form that a node returns them.
-
-        Raises:
-            POSKeyError: The object is not in the backup.
-        """
+        """Like `history`, but return messages as a node does, without unpickling transaction extensions."""
         found: list[pb.Revision] = []
         before = AFTER_ALL_TIDS
         with self._lock:
@@ -297,15 +275,7 @@ class BackupStorage:
 
     @_retry_with_latest_manifest
     def latest_transactions(self, before: bytes, count: int) -> list[TransactionHeader]:
-        """Return the metadata of the latest transactions before a tid.
-
-        Args:
-            before: The exclusive upper bound.
-            count: The maximum number of transactions.
-
-        Returns:
-            The transaction headers, newest first.
-        """
+        """Return the metadata of up to `count` transactions before the tid `before`, newest first."""
         found: list[TransactionHeader] = []
         stop = min(previous_tid(before), self._point)
         with self._lock:

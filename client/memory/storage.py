@@ -98,6 +98,7 @@ class MemoryStorage(BaseStorage):
     """A ZODB storage that keeps its data in memory, for use as `ZODB.DB(MemoryStorage())`.
 
     The storage starts empty. Its data is lost when the process exits or the storage is garbage collected.
+    Arguments that a method does not describe have the same meaning as in `ClientStorage`.
 
     Args:
         name: The name that `getName` returns.
@@ -163,10 +164,6 @@ class MemoryStorage(BaseStorage):
     def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:  # noqa: N802
         """Load the latest revision of an object that was committed before `tid`.
 
-        Args:
-            oid: The object to load.
-            tid: The exclusive upper bound for the revision's serial.
-
         Returns:
             `(data, serial, next_serial)`, where `next_serial` is None for the current revision. None if the object
             was created at or after `tid`.
@@ -183,15 +180,7 @@ class MemoryStorage(BaseStorage):
         return None
 
     def loadSerial(self, oid: bytes, serial: bytes) -> bytes:  # noqa: N802
-        """Return the record of a specific revision.
-
-        Args:
-            oid: The object.
-            serial: The revision's serial.
-
-        Raises:
-            POSKeyError: The revision does not exist or is a deletion.
-        """
+        """Return the record of a revision. Raises POSKeyError if the revision does not exist or is a deletion."""
         found = self._require_revision(oid, serial)
         if found.data is None:
             raise POSException.POSKeyError(oid, serial)
@@ -205,11 +194,7 @@ class MemoryStorage(BaseStorage):
         return found
 
     def history(self, oid: bytes, size: int = 1) -> list[dict[str, Any]]:
-        """Describe the latest revisions of an object.
-
-        Args:
-            oid: The object.
-            size: The maximum number of revisions.
+        """Describe up to `size` of the latest revisions of an object.
 
         Returns:
             One dictionary per revision, latest first, with its tid, size and transaction metadata.
@@ -231,15 +216,7 @@ class MemoryStorage(BaseStorage):
             return found
 
     def iterator(self, start: bytes | None = None, stop: bytes | None = None) -> Iterator[CommittedTransaction]:
-        """Iterate over the transactions that are committed at the time of the call.
-
-        Args:
-            start: The first tid to include, or None to start at the beginning.
-            stop: The last tid to include, or None for no limit.
-
-        Returns:
-            An iterator over the transactions, oldest first.
-        """
+        """Iterate over the transactions that were committed before this call, oldest first."""
         with self._lock:
             found = self.revisions.transactions_between(start or Z64, stop or AFTER_ALL_TIDS)
         return (CommittedTransaction(each.to_message()) for each in found)
@@ -266,11 +243,6 @@ class MemoryStorage(BaseStorage):
 
     def tpc_begin(self, transaction: Any, tid: bytes | None = None, status: str | bytes = " ") -> None:
         """Begin a commit, first waiting for any other commit in progress to finish.
-
-        Args:
-            transaction: The transaction's metadata.
-            tid: The tid to commit with when copying a transaction, or None to assign a new tid.
-            status: The transaction's status character.
 
         Raises:
             StorageTransactionError: This thread is already committing, or `tid` is not after the last committed
@@ -305,13 +277,6 @@ class MemoryStorage(BaseStorage):
     def store(self, oid: bytes, serial: bytes | None, data: bytes, version: str, transaction: Any) -> None:
         """Add an object's new record to the transaction, resolving a conflict if possible.
 
-        Args:
-            oid: The object.
-            serial: The serial of the revision that the change is based on. None or zeros for a new object.
-            data: The new record.
-            version: Must be empty.
-            transaction: The transaction passed to `tpc_begin`.
-
         Raises:
             ConflictError: Another transaction changed the object, and the conflict could not be resolved.
         """
@@ -341,11 +306,6 @@ class MemoryStorage(BaseStorage):
     def deleteObject(self, oid: bytes, serial: bytes, transaction: Any) -> None:  # noqa: N802
         """Delete an object as part of the transaction.
 
-        Args:
-            oid: The object to delete.
-            serial: The object's current serial.
-            transaction: The transaction passed to `tpc_begin`.
-
         Raises:
             ConflictError: `serial` is not the object's current serial.
             POSKeyError: The object does not exist.
@@ -355,12 +315,7 @@ class MemoryStorage(BaseStorage):
         active.put(self._check_conflict(Record(oid, serial, no_data=True)))
 
     def discard_pending(self, oids: Iterable[bytes], transaction: Any) -> None:
-        """Remove objects that were already stored from the transaction.
-
-        Args:
-            oids: The objects whose pending records are discarded.
-            transaction: The transaction passed to `tpc_begin`.
-        """
+        """Remove objects that were already stored from the transaction."""
         for oid in oids:
             self._require_active(transaction).discard(oid)
 
@@ -369,16 +324,7 @@ class MemoryStorage(BaseStorage):
     def checkCurrentSerialInTransaction(  # noqa: N802
         self, oid: bytes, serial: bytes, transaction: Any
     ) -> None:
-        """Check that an object that the transaction read has not changed.
-
-        Args:
-            oid: The object.
-            serial: The serial that the transaction read.
-            transaction: The transaction passed to `tpc_begin`.
-
-        Raises:
-            ReadConflictError: `serial` is not the object's current serial.
-        """
+        """Raise ReadConflictError unless `serial`, which the transaction read, is the object's current serial."""
         self._require_active(transaction)
         committed = self.revisions.current(oid)
         if committed is None or committed.tid != serial:
@@ -387,16 +333,7 @@ class MemoryStorage(BaseStorage):
     def restore(
         self, oid: bytes, serial: bytes, data: bytes | None, version: str, prev_txn: bytes | None, transaction: Any
     ) -> None:
-        """Add a record that was copied from another storage, without checking for conflicts.
-
-        Args:
-            oid: The object.
-            serial: Ignored. The record gets the transaction's tid.
-            data: The record, or None if the object was deleted.
-            version: Ignored.
-            prev_txn: The tid of an earlier transaction with the same data, or None.
-            transaction: The transaction passed to `tpc_begin`.
-        """
+        """Add a record that was copied from another storage, without checking for conflicts."""
         self._last_oid = max(self._last_oid, int.from_bytes(oid))
         self._require_active(transaction).put(
             Record(oid, Z64, data or b"", data is None, self._validate_data_tid(oid, data, prev_txn))
@@ -409,9 +346,6 @@ class MemoryStorage(BaseStorage):
     def tpc_vote(self, transaction: Any) -> Sequence[bytes] | None:
         """Vote to commit. Conflicts were already checked when each object was stored.
 
-        Args:
-            transaction: The transaction passed to `tpc_begin`.
-
         Returns:
             The oids whose conflicts were resolved, or None if there are none.
 
@@ -423,14 +357,7 @@ class MemoryStorage(BaseStorage):
         return active.resolved or None
 
     def tpc_finish(self, transaction: Any, func: Callable[[bytes], object] = lambda tid: None) -> bytes:
-        """Commit the transaction.
-
-        Args:
-            transaction: The transaction passed to `tpc_begin`.
-            func: Called with the new tid, while loads are still blocked.
-
-        Returns:
-            The new tid.
+        """Commit the transaction, and return its tid. `func` is called with the tid while loads are still blocked.
 
         Raises:
             StorageTransactionError: `tpc_vote` was not called for this transaction.
@@ -509,12 +436,7 @@ class MemoryStorage(BaseStorage):
             self.revisions.pack(until, referencesf or references, collect=gc)
 
     def copyTransactionsFrom(self, other: Any, verbose: object = 0) -> None:  # noqa: N802
-        """Copy all transactions from another storage, including their tids and blobs.
-
-        Args:
-            other: The source storage, which must support `iterator`.
-            verbose: Ignored.
-        """
+        """Copy all transactions from another storage, including their tids and blobs."""
         blobs = BlobReader(other)
         for transaction in other.iterator():
             self.tpc_begin(transaction, transaction.tid, transaction.status)
@@ -561,15 +483,7 @@ class MemoryStorage(BaseStorage):
         version: str,
         transaction: Any,
     ) -> None:
-        """Add a blob's record and file to the transaction.
-
-        Args:
-            oid: The blob object.
-            oldserial: The serial of the revision that the change is based on. None or zeros for a new blob.
-            data: The blob's record.
-            blobfilename: The file with the blob's content. The file is moved into the storage.
-            version: Ignored.
-            transaction: The transaction passed to `tpc_begin`.
+        """Add a blob's record to the transaction, and move its file into the storage. `version` is ignored.
 
         Raises:
             ConflictError: Another transaction changed the blob.
@@ -583,47 +497,18 @@ class MemoryStorage(BaseStorage):
     def restoreBlob(  # noqa: N802
         self, oid: bytes, serial: bytes, data: bytes, blobfilename: str, prev_txn: bytes | None, transaction: Any
     ) -> None:
-        """Add a blob that was copied from another storage, without checking for conflicts.
-
-        Args:
-            oid: The blob object.
-            serial: Ignored. The record gets the transaction's tid.
-            data: The blob's record.
-            blobfilename: The file with the blob's content. The file is moved into the storage.
-            prev_txn: The tid of an earlier transaction with the same data, or None.
-            transaction: The transaction passed to `tpc_begin`.
-        """
+        """Like `restore`, for a blob. The file `blobfilename` is moved into the storage."""
         self.restore(oid, serial, data, "", prev_txn, transaction)
         self._require_active(transaction).files[oid] = self._move_blob_file(blobfilename)
 
     def loadBlob(self, oid: bytes, serial: bytes) -> str:  # noqa: N802
-        """Return the path of the read-only file that holds a blob revision.
-
-        Args:
-            oid: The blob object.
-            serial: The revision's serial.
-
-        Raises:
-            POSKeyError: The revision does not exist or has no blob.
-        """
+        """Return the path of a revision's read-only blob file. Raises POSKeyError if there is no such blob."""
         file = self._require_revision(oid, serial).file
         if file is None:
             raise POSException.POSKeyError(oid, serial)
         return str(file)
 
     def openCommittedBlobFile(self, oid: bytes, serial: bytes, of: Any = None) -> Any:  # noqa: N802
-        """Open a committed blob revision for reading.
-
-        Args:
-            oid: The blob object.
-            serial: The revision's serial.
-            of: The Blob that the file belongs to, or None.
-
-        Returns:
-            A BlobFile if `of` is given, and a plain binary file otherwise.
-
-        Raises:
-            POSKeyError: The revision does not exist or has no blob.
-        """
+        """Open the file of `loadBlob` for reading: as a BlobFile of the Blob `of`, or else as a plain file."""
         path = self.loadBlob(oid, serial)
         return Path(path).open("rb") if of is None else blob.BlobFile(path, "r", of)

@@ -73,14 +73,7 @@ class BaseStorage(ConflictResolvingStorage):
         return None, self._require_active(transaction).undo(parse_undo_id(transaction_id), leave)
 
     def get_pending_record(self, oid: bytes, transaction: Any) -> bytes | None:
-        """Return the record that the active transaction has stored for an object.
-
-        Args:
-            oid: The object id.
-            transaction: The transaction passed to `tpc_begin`.
-
-        Returns:
-            The record, or None if the transaction deletes the object.
+        """Return the record that `transaction` has stored for an object, or None if it deletes the object.
 
         Raises:
             KeyError: The transaction has not stored the object.
