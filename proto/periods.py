@@ -95,15 +95,15 @@ def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], by
     return low < last and find_next(low) <= high
 
 
-def merge_periods(periods: Iterable[WrongPeriod], limit: int = MAX_PERIODS) -> Periods:
-    """Return at most `limit` periods that cover `periods`, in order and without overlaps."""
+def merge_periods(periods: Iterable[WrongPeriod]) -> Periods:
+    """Return at most MAX_PERIODS periods that cover `periods`, in order and without overlaps."""
     merged: list[WrongPeriod] = []
     for start, end in sorted(periods):
         if merged and start <= merged[-1].end:
             merged[-1] = WrongPeriod(merged[-1].start, max(end, merged[-1].end))
         else:
             merged.append(WrongPeriod(start, end))
-    if (extra := len(merged) - limit) > 0:
+    if (extra := len(merged) - MAX_PERIODS) > 0:
         merged[: extra + 1] = [WrongPeriod(merged[0].start, merged[extra].end)]
     return tuple(merged)
 

@@ -17,13 +17,8 @@ from typing import NamedTuple
 #: From this feature level on, blobs can be offloaded to a blob store.
 BLOB_TIER_LEVEL = 12
 
-BLOBS_PREFIX, EPOCHS_PREFIX, SWEEPS_PREFIX, OWNER_PREFIX, HALT_KEY = (
-    "blobs/",
-    "epochs/",
-    "sweeps/",
-    "OWNER-",
-    "HALT",
-)
+BLOBS_PREFIX, EPOCHS_PREFIX, SWEEPS_PREFIX = "blobs/", "epochs/", "sweeps/"
+OWNER_PREFIX, HALT_KEY = "OWNER-", "HALT"
 #: The folder of the default database. The folder of a named database is its id.
 DEFAULT_FOLDER = "default"
 #: Epochs are below this limit, so that they fit into the width of a name.

@@ -180,10 +180,6 @@ class Archive:
 
     def reload(self) -> None:
         """Reload the manifest, however recently it was read. Raises the same errors as `refresh`."""
-        self._adopt(self._require_latest_manifest())
-
-    def _require_latest_manifest(self) -> Manifest:
-        """Read the latest manifest. Raises Unavailable if the backup is gone, as after a disk is unmounted."""
         latest = self.read_latest_manifest()
         if latest is None:
             raise Unavailable(
@@ -192,7 +188,7 @@ class Archive:
             )
         if latest.number < self.manifest.number:
             raise BackupError(f"{self.store.name}: the backup has been replaced by an older copy of itself")
-        return latest
+        self._adopt(latest)
 
     def _adopt(self, latest: Manifest) -> None:
         if self.manifest.number and latest.backup != self.manifest.backup:

@@ -12,9 +12,9 @@ import sys
 from binascii import hexlify
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import chain
+from itertools import chain, groupby, islice
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -207,7 +207,7 @@ class SegmentWriter:
             "transactions": self.transactions,
             "objects": self._write_table(self._index_entries, 16),
             "frames": self._write_table(self._frames, 8),
-            "blobs": self._write_table(_unique(self._blobs), 32),
+            "blobs": self._write_table((entry for entry, _duplicates in groupby(self._blobs)), 32),
         }
         packed = self._compress(json.dumps(directory).encode())
         self._put(
@@ -216,45 +216,25 @@ class SegmentWriter:
         records, blobs = len(self._index_entries), len(self._blobs)
         return Summary(self.written, self.raw, self._hash.hexdigest(), records, self.transactions, blobs)
 
-    def _write_table(self, entries: Any, key: int) -> list[tuple[str, int, int]]:
+    def _write_table(self, entries: Iterable[bytes], key: int) -> list[tuple[str, int, int]]:
         """Write sorted entries in compressed blocks, and return each block's first key, offset and size.
 
         The key is the first `key` bytes of an entry.
         """
         blocks = []
-        block: list[bytes] = []
-
-        def end() -> None:
+        remaining = iter(entries)
+        while block := list(islice(remaining, INDEX_BLOCK_ENTRIES)):
             packed = self._compress(b"".join(block))
             self._put(_SKIPPABLE.pack(_MAGIC, len(packed)))
             blocks.append((block[0][:key].hex(), self.written, len(packed)))
             self._put(packed)
-            block.clear()
-
-        for entry in entries:
-            block.append(entry)
-            if len(block) == INDEX_BLOCK_ENTRIES:
-                end()
-        if block:
-            end()
         return blocks
-
-
-def _unique(entries: ExternalSorter) -> Iterator[bytes]:
-    last = b""
-    for entry in entries:
-        if entry != last:
-            yield entry
-        last = entry
 
 
 def _format_time(tid: bytes) -> str:
     try:
-        return (
-            datetime.fromtimestamp(tid_to_seconds(tid), UTC)
-            .isoformat(timespec="milliseconds")
-            .replace("+00:00", "Z")
-        )
+        moment = datetime.fromtimestamp(tid_to_seconds(tid), UTC)
+        return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except (ValueError, OverflowError):  # a client chose a tid that is not a valid time
         return ""
 
@@ -536,8 +516,7 @@ class Segment:
 class BlockCache:
     """An LRU cache of decompressed frames and index blocks, keyed by segment name and offset."""
 
-    def __init__(self, max_bytes: int = MAX_CACHE_BYTES) -> None:
-        self._max_bytes = max_bytes
+    def __init__(self) -> None:
         self._blocks: OrderedDict[tuple[str, int], bytes] = OrderedDict()
         self._bytes = 0
 
@@ -551,5 +530,5 @@ class BlockCache:
         if key not in self._blocks:
             self._blocks[key] = block
             self._bytes += len(block)
-            while self._bytes > self._max_bytes and len(self._blocks) > 1:
+            while self._bytes > MAX_CACHE_BYTES and len(self._blocks) > 1:
                 self._bytes -= len(self._blocks.popitem(last=False)[1])

@@ -26,7 +26,7 @@ from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
 from .archive import Archive
 from .locations import open_store
-from .manifest import DATABASES, SegmentInfo
+from .manifest import DATABASES
 from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
 from .stores import BackupError, Missing
 
@@ -38,7 +38,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _retry_with_latest_manifest(read: F) -> F:
-    """Decorate a read method to reload the manifest and retry once if a file is missing.
+    """Decorate a read method to hold the lock, and to reload the manifest and retry once if a file is missing.
 
     A continuous backup replaces segments and deletes the old files some hours later.
     """
@@ -58,15 +58,11 @@ def _retry_with_latest_manifest(read: F) -> F:
 
 def open_backup(uri: str) -> BackupStorage:
     """Open a backup from a URI: "backup:LOCATION", with the optional parameters at, blob_dir and key_file."""
-    location, mark, query = uri.removeprefix(SCHEME).rpartition("?")
+    text = uri.removeprefix(SCHEME)
+    location, query = text.rsplit("?", 1) if "?" in text else (text, "")
     # `parse_qsl` is not used, because it would turn the "+" of a time zone into a space.
-    options = (
-        {name: unquote(value) for name, _, value in (word.partition("=") for word in query.split("&") if word)}
-        if mark
-        else {}
-    )
-    if not mark:
-        location = query
+    pairs = (word.partition("=") for word in query.split("&") if word)
+    options = {name: unquote(value) for name, _, value in pairs}
     unknown = options.keys() - {"at", "blob_dir", "key_file"}
     if unknown or not location:
         raise ValueError(
@@ -144,16 +140,13 @@ class BackupStorage:
         self._archive.manifest, self._parts = newest, newest.restore_chain(self._point)
         return True
 
-    def _segment(self, part: SegmentInfo) -> Segment:
-        return self._archive.segment(part)
-
     # ---- reading -------------------------------------------------------------------------------------------
 
     def _find(self, oid: bytes, before: bytes) -> tuple[Segment, IndexEntry] | None:
         before = min(before, next_tid(self._point))
         for part in reversed(self._parts):
             if part.after < before:
-                segment = self._segment(part)
+                segment = self._archive.segment(part)
                 found = segment.find(oid, before)
                 if found is not None:
                     return segment, found
@@ -170,34 +163,26 @@ class BackupStorage:
         Raises:
             POSKeyError: The object is not in the backup, or had been deleted by then.
         """
-        with self._lock:
-            found = self._find(oid, tid)
-            if found is None:
-                if self._find(oid, AFTER_ALL_TIDS) is None:
-                    raise POSException.POSKeyError(oid)
-                return None
-            segment, entry = found
-            data = segment.load(entry).data
-            if data is None:
+        found = self._find(oid, tid)
+        if found is None:
+            if self._find(oid, AFTER_ALL_TIDS) is None:
                 raise POSException.POSKeyError(oid)
-            following = self._next_tid(oid, entry.tid)
-            if following and any(
-                next_tid(part.after) < tid <= following <= part.whole_from for part in self._parts
-            ):
-                return None
-            return data, entry.tid, following
+            return None
+        segment, entry = found
+        data = segment.load(entry).data
+        if data is None:
+            raise POSException.POSKeyError(oid)
+        following = self._next_tid(oid, entry.tid)
+        if following and any(next_tid(part.after) < tid <= following <= part.whole_from for part in self._parts):
+            return None
+        return data, entry.tid, following
 
     def _next_tid(self, oid: bytes, tid: bytes) -> bytes | None:
         """Return the tid of the object's next revision after `tid`, or None if there is none."""
-        newest = self._find(oid, AFTER_ALL_TIDS)
-        if newest is None or newest[1].tid <= tid:
-            return None
-        following = newest[1].tid
-        while True:
-            earlier = self._find(oid, following)
-            if earlier is None or earlier[1].tid <= tid:
-                return following
-            following = earlier[1].tid
+        following = None
+        while (found := self._find(oid, following or AFTER_ALL_TIDS)) is not None and found[1].tid > tid:
+            following = found[1].tid
+        return following
 
     def load(self, oid: bytes, version: str = "") -> tuple[bytes, bytes]:
         """Return an object's latest record and its tid. Raises POSKeyError if the object does not exist."""
@@ -219,9 +204,8 @@ class BackupStorage:
 
     @_retry_with_latest_manifest
     def _revision(self, oid: bytes, serial: bytes) -> Revision | None:
-        with self._lock:
-            found = self._find(oid, next_tid(serial))
-            return None if found is None or found[1].tid != serial else found[0].load(found[1])
+        found = self._find(oid, next_tid(serial))
+        return None if found is None or found[1].tid != serial else found[0].load(found[1])
 
     def history(self, oid: bytes, size: int = 1) -> list[dict[str, Any]]:
         """Return up to `size` revisions of an object, newest first, with the keys of `IStorage.history`.
@@ -232,7 +216,7 @@ class BackupStorage:
         found: list[dict[str, Any]] = []
         for revision in self.revisions(oid, size):
             head = TransactionHeader(revision.tid, " ", revision.user, revision.description, revision.extension)
-            record = _transaction(head, [])
+            record = _Transaction(head, [])
             found.append(
                 {
                     "time": tid_to_seconds(revision.tid),
@@ -251,24 +235,21 @@ class BackupStorage:
         """Like `history`, but return messages as a node does, without unpickling transaction extensions."""
         found: list[pb.Revision] = []
         before = AFTER_ALL_TIDS
-        with self._lock:
-            while len(found) < size and (latest := self._find(oid, before)) is not None:
-                segment, entry = latest
-                head, data = (
-                    segment.find_header(entry.tid) or TransactionHeader(entry.tid),
-                    segment.load(entry).data,
+        while len(found) < size and (latest := self._find(oid, before)) is not None:
+            segment, entry = latest
+            head = segment.find_header(entry.tid) or TransactionHeader(entry.tid)
+            data = segment.load(entry).data
+            found.append(
+                pb.Revision(
+                    tid=entry.tid,
+                    user=head.user,
+                    description=head.description,
+                    extension=head.extension,
+                    size=len(data or b""),
+                    no_data=data is None,
                 )
-                found.append(
-                    pb.Revision(
-                        tid=entry.tid,
-                        user=head.user,
-                        description=head.description,
-                        extension=head.extension,
-                        size=len(data or b""),
-                        no_data=data is None,
-                    )
-                )
-                before = entry.tid
+            )
+            before = entry.tid
         if not found:
             raise POSException.POSKeyError(oid)
         return found
@@ -278,14 +259,11 @@ class BackupStorage:
         """Return the metadata of up to `count` transactions before the tid `before`, newest first."""
         found: list[TransactionHeader] = []
         stop = min(previous_tid(before), self._point)
-        with self._lock:
-            for part in reversed(self._parts):
-                if part.after < stop and len(found) < count:
-                    items = self._segment(part).items(next_tid(part.after), stop)
-                    heads = deque(
-                        (item for item in items if type(item) is TransactionHeader), maxlen=count - len(found)
-                    )
-                    found += reversed(heads)
+        for part in reversed(self._parts):
+            if part.after < stop and len(found) < count:
+                items = self._archive.segment(part).items(next_tid(part.after), stop)
+                heads = (item for item in items if type(item) is TransactionHeader)
+                found += reversed(deque(heads, maxlen=count - len(found)))
         return found
 
     newest_heads = latest_transactions  # the name in older releases
@@ -320,16 +298,16 @@ class BackupStorage:
                 continue
             head: TransactionHeader | None = None
             records: list[Revision] = []
-            items = self._segment(part).items(max(begin, next_tid(part.after)), end)
+            items = self._archive.segment(part).items(max(begin, next_tid(part.after)), end)
             for item in mark_packed(items, part.whole_from):
                 if type(item) is TransactionHeader:
                     if head is not None:
-                        yield _transaction(head, records)
+                        yield _Transaction(head, records)
                     head, records = item, []
                 elif type(item) is Revision:
                     records.append(item)
             if head is not None:
-                yield _transaction(head, records)
+                yield _Transaction(head, records)
 
     def record_iternext(self, next: bytes | None = None) -> tuple[bytes, bytes, bytes, bytes | None]:  # noqa: A002
         raise POSException.Unsupported("a backup does not support record_iternext(): use iterator() instead")
@@ -366,9 +344,7 @@ class BackupStorage:
 
     def openCommittedBlobFile(self, oid: bytes, serial: bytes, blob: Any = None) -> Any:  # noqa: N802
         path = self.loadBlob(oid, serial)
-        if blob is None:
-            return Path(path).open("rb")
-        return blobs.BlobFile(path, "r", blob)
+        return Path(path).open("rb") if blob is None else blobs.BlobFile(path, "r", blob)
 
     def temporaryDirectory(self) -> str:  # noqa: N802
         return str(self._blob_dir)
@@ -386,7 +362,7 @@ class BackupStorage:
 
     @_retry_with_latest_manifest
     def getSize(self) -> int:  # noqa: N802
-        blobs = (size for part in self._parts if part.blobs for _, size in self._segment(part).blobs())
+        blobs = (size for part in self._parts if part.blobs for _, size in self._archive.segment(part).blobs())
         return sum(part.raw for part in self._parts) + sum(blobs)
 
     def __len__(self) -> int:
@@ -433,7 +409,3 @@ class _Transaction(TransactionRecord):
 
     def __iter__(self) -> Iterator[Any]:
         return iter([_Record(self.tid, each) for each in self._revisions])
-
-
-def _transaction(head: TransactionHeader, revisions: list[Revision]) -> Any:
-    return _Transaction(head, revisions)

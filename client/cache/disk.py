@@ -169,10 +169,8 @@ class CacheFile:
 
         Raises CacheFileError if another process has changed the file.
         """
-        written, self._saved_checksum = (
-            self._saved_checksum,
-            None,
-        )  # if this save fails, the next one writes everything
+        written = self._saved_checksum
+        self._saved_checksum = None  # if this save fails, the next one writes everything
         with closing(self._connect()) as database:
             if database.execute("PRAGMA application_id").fetchone() == (0,):
                 database.execute(f"PRAGMA application_id = {int.from_bytes(_APPLICATION_ID)}")

@@ -147,9 +147,7 @@ class RecordCache:
         self._bytes = 0
         self._count = 0
         self._ghosts: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()  # keys recently evicted from `_small`
-        self._recent_changes: OrderedDict[bytes, bytes] = (
-            OrderedDict()
-        )  # oid -> tid of its latest change, in tid order
+        self._recent_changes: OrderedDict[bytes, bytes] = OrderedDict()  # oid -> its latest tid, in tid order
         self._invalidated_through = self._tracked_after = Z64
         self._rolled_back = MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
         self._resumed_at = Z64  # A response as of an earlier tid may be from before the latest rollback.
@@ -213,11 +211,9 @@ class RecordCache:
     def unchanged_since(self, oid: bytes, as_of: bytes) -> bytes:
         """Return the earliest tid from which the object is known to be unchanged up to `as_of`."""
         with self._lock:
-            return (
-                as_of
-                if as_of > self._invalidated_through
-                else min(as_of, max(self._tracked_after, self._recent_changes.get(oid, Z64)))
-            )
+            if as_of > self._invalidated_through:
+                return as_of
+            return min(as_of, max(self._tracked_after, self._recent_changes.get(oid, Z64)))
 
     def is_tracking_since(self, as_of: bytes) -> bool:
         """Return whether all changes after `as_of` are tracked. If not, `store` rejects current revisions."""

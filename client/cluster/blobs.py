@@ -20,7 +20,6 @@ from raftstorage.client.routing.retry import Call
 from raftstorage.proto import (
     BLOB_CHUNK_BYTES,
     DISCARD_UPLOADS_LEVEL,
-    HISTORY_LEVEL,
     LARGE_CHUNK_BYTES,
     MAX_DISCARDED_UPLOADS,
 )
@@ -193,11 +192,6 @@ Sink = TypeVar("Sink", bound=FileSink)
 
 def new_upload_id() -> bytes:
     return os.urandom(16)
-
-
-def supports_blobs(cluster: Cluster) -> bool:
-    """Return whether all members support blobs."""
-    return cluster.supports_level(HISTORY_LEVEL)
 
 
 #: Smaller files are written to the log instead of being hard-linked, because linking costs three syncs.

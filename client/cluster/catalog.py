@@ -14,11 +14,7 @@ from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL, admin_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import parse_location
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
-from raftstorage.proto.transport.channels import (
-    ACCESS_DENIED_CODES,
-    CommandAccess,
-    describe_rpc_error,
-)
+from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, describe_rpc_error
 from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
 
 if TYPE_CHECKING:
@@ -97,14 +93,7 @@ class Catalog:
         """Rename a database, and disconnect its clients. The default database also keeps the name "1"."""
         return self._change(dry_run, rename=pb.RenameDatabase(name=name, new_name=check_name(new_name)))
 
-    def drop(
-        self,
-        name: str,
-        *,
-        id: str = "",  # noqa: A002
-        force: bool = False,
-        dry_run: bool = False,
-    ) -> pb.DatabasesReply:
+    def drop(self, name: str, *, id: str = "", force: bool = False, dry_run: bool = False) -> pb.DatabasesReply:  # noqa: A002
         """Delete a database with all its data.
 
         If `id` is given, the database must have that id. Without `force`, it must have no clients or subscribers.

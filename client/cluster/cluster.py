@@ -282,14 +282,11 @@ class Cluster:
     def _on_replicas_changed(self) -> None:
         """Handle a replica that has connected, disconnected, refused this client, or become the leader."""
         self._replicas_changed.set()
-        self._check_direct_streams()
+        self._direct.check_streams()
 
     def _on_checked(self) -> None:
-        self._check_direct_streams()
-        self.metrics.publish_outage()
-
-    def _check_direct_streams(self) -> None:
         self._direct.check_streams()
+        self.metrics.publish_outage()
 
     # ---- opening and closing ---------------------------------------------------------------------------
 
@@ -344,10 +341,8 @@ class Cluster:
     def _wait_for_first_node(self, deadline: float) -> None:
         """Wait until a node is connected, and then briefly for the other site to respond."""
         started = time.monotonic()
-        warn_at, other_site_deadline = (
-            started + CONNECT_WARNING_SECONDS,
-            min(started + OTHER_SITE_TIMEOUT_SECONDS, deadline),
-        )
+        warn_at = started + CONNECT_WARNING_SECONDS
+        other_site_deadline = min(started + OTHER_SITE_TIMEOUT_SECONDS, deadline)
         while True:
             self._replicas_changed.clear()
             reached, is_probed = self.run_in_loop(

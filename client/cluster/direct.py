@@ -221,9 +221,11 @@ class DirectStreamPool:
         self._reuse_at: dict[str, float] = {}  # by address: earliest time to use a stream after a timeout
 
     def send(self, send: Send, timeout: float) -> pb.Event | None:
-        """Send a flow's request on a direct stream, and return the result of `call`.
+        """Send a flow's request on an idle stream, and return the response, which may be a failure.
 
-        Returns None without sending if the request's type or size, or the replica, does not allow a direct call.
+        Returns None without sending if no stream is available, or if the request's type or size, or the replica,
+        does not allow a direct call. Raises OSError if the stream is lost, if no response arrives within `timeout`
+        seconds, or if the request needs the leader and the replica loses leadership.
         """
         kind, message, _, size = send.call
         replica = self._table.replicas.get(send.address)
@@ -238,7 +240,9 @@ class DirectStreamPool:
         if needs_leader and replica.node_id != self._table.leader_id:
             return None
         data = message.SerializeToString()
-        return self.call(replica, _request_prefix(kind, len(data)) + data, timeout, needs_leader=needs_leader)
+        request = _request_prefix(kind, len(data)) + data
+        stream = self._acquire(replica, needs_leader)
+        return None if stream is None else self._complete(stream, timeout, request)
 
     def read_point(self, known: bytes) -> bytes:
         """Query the leader for the latest tid committed before this call. See `routing/witnesses.py`.
@@ -295,18 +299,6 @@ class DirectStreamPool:
             before, elapsed = elapsed, time.monotonic() - started
             barrier.record_witness(stream.replica, theirs, point, leader_seconds + elapsed - before)
         return barrier.confirm_tid(point)
-
-    def call(
-        self, replica: Replica, request: bytes, timeout: float, *, needs_leader: bool = False
-    ) -> pb.Event | None:
-        """Send a serialized Request on an idle stream, and return the response, which may be a failure.
-
-        Returns None, without sending anything, if no stream is available. Raises OSError if the stream is lost, if
-        no response arrives within `timeout` seconds, or if `needs_leader` is true and the replica loses
-        leadership.
-        """
-        stream = self._acquire(replica, needs_leader)
-        return None if stream is None else self._complete(stream, timeout, request)
 
     def _complete(self, stream: DirectStream, timeout: float, request: bytes = b"") -> pb.Event:
         """Return the response to `request`, or else to the request that was sent. Release or close the stream."""

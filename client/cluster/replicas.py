@@ -461,19 +461,16 @@ class Replicas:
         if not self._warned_about_zone and (warning := self.table.zone_warning()):
             self._warned_about_zone = True
             log.warning("%s", warning)
-        if welcome.database != self.database and not is_default_name(self.database):
-            self._warn_about_fallback(address)
-        self._notify_changed()
-        self._update_site(welcome.leader)
-
-    def _warn_about_fallback(self, address: str) -> None:
-        if not self._warned_about_fallback:
+        is_fallback = welcome.database != self.database and not is_default_name(self.database)
+        if is_fallback and not self._warned_about_fallback:
             self._warned_about_fallback = True
             log.warning(
                 "%s has no named databases, so the storage name %r opens its default database. Remove the "
                 "`storage` key, or give the default database that name with `raftstorage database rename`",
                 address, self.database,
             )  # fmt: skip
+        self._notify_changed()
+        self._update_site(welcome.leader)
 
     def _update_site(self, leader: pb.Leader) -> None:
         reported = Site(self.cluster_id, leader)

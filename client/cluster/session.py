@@ -66,7 +66,13 @@ MAX_BATCH_REQUESTS = 1024
 MAX_BATCH_BYTES = 8 << 20  # a larger request is sent alone in its own batch
 
 #: The handshake errors that retrying will not fix.
-REFUSALS = (ProtocolMismatch, WrongCluster, AccessDenied, NoSuchDatabase)
+_REFUSAL_BY_REASON: dict[int, type[ClusterError]] = {
+    pb.PROTOCOL_MISMATCH: ProtocolMismatch,
+    pb.WRONG_CLUSTER: WrongCluster,
+    pb.NO_SUCH_DATABASE: NoSuchDatabase,
+    pb.READ_ONLY: AccessDenied,
+}
+REFUSALS = tuple(_REFUSAL_BY_REASON.values())
 
 #: The boilerplate that gRPC puts before the cause of a failed connection attempt.
 _GRPC_ERROR_PREFIX = re.compile(r"^failed to connect to all addresses; last error: [A-Z_]+: ")
@@ -444,11 +450,8 @@ class Connection:
         elif error is not None:
             reason = _describe_cause(error, self.replica.address)
         if self._route is not None and not was_connected:  # the relay's refusal is not the replica's
-            self.replica.relay_error, reason, error = (
-                f"{self._route.relay}: {reason}",
-                self.replica.last_error,
-                None,
-            )
+            self.replica.relay_error = f"{self._route.relay}: {reason}"
+            reason, error = self.replica.last_error, None
         if was_connected:
             log.info("lost the connection to the node at %s: %s", self.replica.address, _summarize_error(error))
         elif isinstance(error, ClusterError) and reason != self.replica.last_error:
@@ -607,17 +610,9 @@ class Connection:
 
 def _handshake_error(address: str, failure: pb.Failure) -> ClusterError:
     text = f"{address}: {failure.message}"
-    if failure.reason == pb.PROTOCOL_MISMATCH:
-        return ProtocolMismatch(text)
-    if failure.reason == pb.WRONG_CLUSTER:
-        return WrongCluster(text)
-    if failure.reason == pb.NO_SUCH_DATABASE:
-        return NoSuchDatabase(text)
-    if failure.reason == pb.READ_ONLY:
-        return AccessDenied(text)
     if failure.reason == pb.NOT_LEADER:
         return Redirect(text, failure.leader.members)
-    return ClusterError(text)
+    return _REFUSAL_BY_REASON.get(failure.reason, ClusterError)(text)
 
 
 def _check_database(address: str, hello: pb.Hello, welcome: pb.Welcome) -> None:

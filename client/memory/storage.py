@@ -335,13 +335,10 @@ class MemoryStorage(BaseStorage):
     ) -> None:
         """Add a record that was copied from another storage, without checking for conflicts."""
         self._last_oid = max(self._last_oid, int.from_bytes(oid))
-        self._require_active(transaction).put(
-            Record(oid, Z64, data or b"", data is None, self._validate_data_tid(oid, data, prev_txn))
-        )
-
-    def _validate_data_tid(self, oid: bytes, data: bytes | None, hint: bytes | None) -> bytes:
-        found = None if hint is None else self.revisions.find_exact(oid, hint)
-        return b"" if found is None or found.data != data or hint is None else hint
+        active = self._require_active(transaction)
+        earlier = None if prev_txn is None else self.revisions.find_exact(oid, prev_txn)
+        data_tid = earlier.tid if earlier is not None and earlier.data == data else b""
+        active.put(Record(oid, Z64, data or b"", data is None, data_tid))
 
     def tpc_vote(self, transaction: Any) -> Sequence[bytes] | None:
         """Vote to commit. Conflicts were already checked when each object was stored.
@@ -393,16 +390,10 @@ class MemoryStorage(BaseStorage):
             if file is None and record.blob is not None:
                 file = self._require_revision(oid, record.blob.same_as).file
             revisions[oid] = Revision(tid, None if record.no_data else record.data, record.data_tid, file)
-        return Transaction(
-            pb.CommittedTransaction(
-                tid=tid,
-                status=head.status,
-                user=head.user,
-                description=head.description,
-                extension=head.extension,
-            ),
-            revisions,
+        header = pb.CommittedTransaction(
+            tid=tid, status=head.status, user=head.user, description=head.description, extension=head.extension
         )
+        return Transaction(header, revisions)
 
     def tpc_abort(self, transaction: Any) -> None:
         """Abort the transaction. Does nothing if it is not the transaction being committed."""

@@ -208,9 +208,8 @@ class ReplicaTable:
             if replica.latency < fastest:
                 fastest = replica.latency
         if best is not None:
-            if (
-                best.virtual_reads < self._max_virtual_reads - MAX_CATCH_UP_READS
-            ):  # limit the catch-up after it was down or lagging
+            # Limit the catch-up of a replica that was down or lagging.
+            if best.virtual_reads < self._max_virtual_reads - MAX_CATCH_UP_READS:
                 best.virtual_reads = self._max_virtual_reads - MAX_CATCH_UP_READS
             elif best.virtual_reads > self._max_virtual_reads:
                 self._max_virtual_reads = best.virtual_reads

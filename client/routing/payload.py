@@ -98,14 +98,8 @@ class SpooledRecords(MutableMapping[bytes, Record]):
         return self._record(oid, found[:_PREFIX_BYTES], found[_PREFIX_BYTES:])
 
     def _record(self, oid: bytes, prefix: bytes, data: bytes) -> Record:
-        return Record(
-            oid,
-            prefix[:8],
-            data,
-            bool(prefix[16]),
-            prefix[8:16].strip(b"\0") and prefix[8:16],
-            self._blobs.get(oid),
-        )
+        data_tid = b"" if prefix[8:16] == Z64 else prefix[8:16]
+        return Record(oid, prefix[:8], data, bool(prefix[16]), data_tid, self._blobs.get(oid))
 
     def __delitem__(self, oid: bytes) -> None:
         del self._numbers[oid]
@@ -129,12 +123,9 @@ class SpooledRecords(MutableMapping[bytes, Record]):
         self._flush()
         return SpooledRecordsView(self, list(self._numbers), array("Q", self._numbers.values()))
 
-    def data_size(self, number: int) -> int:
-        return self._sizes[number]
-
-    def overhead_bytes(self, oid: bytes) -> int:
-        """Return an upper bound on the serialized size of a record, excluding its data."""
-        return RECORD_OVERHEAD_BYTES if oid not in self._blobs else RECORD_OVERHEAD_BYTES + BLOB_OVERHEAD_BYTES
+    def measure(self, oid: bytes, number: int) -> tuple[int, int]:
+        """Return the size of a record's data, and its `Record.overhead_bytes`."""
+        return self._sizes[number], RECORD_OVERHEAD_BYTES + (BLOB_OVERHEAD_BYTES if oid in self._blobs else 0)
 
     def read(self, oids: Sequence[bytes], numbers: Sequence[int]) -> Iterator[Record]:
         """Yield the records with the given numbers. Consecutive records are fetched with a single read."""
@@ -182,11 +173,7 @@ class SpooledRecordsView(Sequence[Record]):
 
     def sizes(self) -> Iterator[tuple[int, int]]:
         """Yield each record's data size and overhead, in bytes."""
-        source = self._source
-        return (
-            (source.data_size(number), source.overhead_bytes(oid))
-            for oid, number in zip(self._oids, self._numbers, strict=True)
-        )
+        return map(self._source.measure, self._oids, self._numbers)
 
     def read_range(self, begin: int, end: int) -> Record:
         """Return the view's only record, with only the bytes from `begin` to `end` of its data."""

@@ -47,11 +47,8 @@ class Site(NamedTuple):
 
     def newer_of(self, reported: Site) -> Site:
         """Return `reported`, unless it describes this same cluster and comes from a lagging node."""
-        return (
-            self
-            if self.cluster_id == reported.cluster_id and reported._freshness() < self._freshness()
-            else reported
-        )
+        is_lagging = self.cluster_id == reported.cluster_id and reported._freshness() < self._freshness()
+        return self if is_lagging else reported
 
     def _freshness(self) -> tuple[int, bool]:
         """Return a value that only increases as a site changes its role.

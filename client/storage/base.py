@@ -10,7 +10,7 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from ..routing.payload import Record
 from ..zodb import ConflictResolvingStorage, POSException
-from .history.undo import Description, parse_undo_id, select_undoable, specification_filter
+from .history.undo import PAGE_SIZE, Description, parse_undo_id
 
 
 class _PendingChanges(Protocol):
@@ -100,13 +100,27 @@ class BaseStorage(ConflictResolvingStorage):
             A dictionary for each transaction, with `id`, `time` (seconds since 1970), `user_name`, `description`
             (bytes) and the items of the transaction's extension.
         """
-        return select_undoable(self._iter_undoable, first, last, filter)
+        if last < 0:
+            last = first - last
+        found: list[Description] = []
+        if last <= first:
+            return found
+        entries = self._iter_undoable(last if filter is None else PAGE_SIZE)
+        for number, entry in enumerate(each for each in entries if filter is None or filter(each)):
+            if number >= first:
+                found.append(entry)
+            if number + 1 >= last:
+                break
+        return found
 
     def undoInfo(  # noqa: N802
         self, first: int = 0, last: int = -20, specification: Mapping[str, Any] | None = None
     ) -> list[Description]:
         """Like `undoLog`, but return only the entries that contain all items of `specification`."""
-        return self.undoLog(first, last, specification_filter(specification))
+        if not specification:
+            return self.undoLog(first, last, None)
+        wanted = dict(specification).items()
+        return self.undoLog(first, last, lambda entry: all(entry.get(key) == value for key, value in wanted))
 
     def tryToResolveConflict(  # noqa: N802
         self,

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.cluster import blobs as remote
-from raftstorage.client.cluster.blobs import SmallUpload, supports_blobs, upload
+from raftstorage.client.cluster.blobs import SmallUpload, upload
 from raftstorage.client.errors import ClusterError
-from raftstorage.proto import BLOB_CHUNK_BYTES
+from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import RecordClass, is_wrapped, record_class
 from raftstorage.proto.tids import Z64
@@ -104,6 +104,12 @@ class PendingBlobs:
             self._directory.discard(path)
 
 
+def require_blob_support(cluster: Cluster) -> None:
+    """Raise Unsupported unless all members support blobs."""
+    if not cluster.supports_level(HISTORY_LEVEL):
+        raise POSException.Unsupported("a node of the cluster is too old to support blobs: upgrade all nodes")
+
+
 def is_blob_record(data: bytes) -> bool:
     """Return whether `data` is a blob's unwrapped record. Unlike ZODB's function, this imports no class."""
     return not is_wrapped(data) and record_class(data) == _BLOB_CLASS
@@ -171,10 +177,7 @@ class BlobCopier:
         if file is None:
             return None
         with file:
-            if not supports_blobs(self._cluster):
-                raise POSException.Unsupported(
-                    "a node of the cluster is too old to support blobs: upgrade all nodes"
-                )
+            require_blob_support(self._cluster)
             if os.fstat(file.fileno()).st_size > BLOB_CHUNK_BYTES:
                 blob, small = upload(self._cluster, file.fileno(), restored=True), None
             else:

@@ -19,7 +19,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from ..cluster import Call, Cluster
 from ..zodb import POSException, stack
-from .blob_staging import PendingBlobs
+from .blob_staging import PendingBlobs, require_blob_support
 from .commit.tpc import ActiveTransaction
 from .errors import ClientDisconnected, PackedAway, zodb_errors
 
@@ -175,10 +175,7 @@ class BlobTransfer:
         """Take over a blob's file, and add it to the transaction if the block stores the blob's record."""
         directory = self.directory
         with zodb_errors(oid):
-            if not remote.supports_blobs(self.cluster):
-                raise POSException.Unsupported(
-                    "a node of the cluster is too old to support blobs: upgrade all nodes"
-                )
+            require_blob_support(self.cluster)
             path = directory.stage(oid, filename)
         try:
             yield

@@ -6,9 +6,9 @@ import logging
 import time
 from collections.abc import Callable
 
-from raftstorage.client.cluster import Call, Cluster, admin, gc_marker
+from raftstorage.client.cluster import Cluster, admin, gc_marker
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64, days_before, timestamp_tid
+from raftstorage.proto.tids import days_before, timestamp_tid
 
 from ..cache import RecordCache
 from ..zodb import POSException
@@ -88,11 +88,3 @@ class Packer:
             log.warning(
                 "cannot mark %s as referenced by another database: always pack it with gc=False", self._name
             )
-
-    def last_pack(self) -> bytes:
-        """Return the tid that the database was last packed to, or zeros if it was never packed (ZODB#322)."""
-        with zodb_errors():
-            size = self.cluster.read(
-                Call("size", pb.Size()), self.cluster.invalidations.last, leader_first=True
-            ).size
-        return size.packed or Z64

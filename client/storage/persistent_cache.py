@@ -53,9 +53,13 @@ def open_cached(
     """
     file = None if path is None else _open_cache_file(Path(path))
     try:
-        cluster, cache = _open_with_saved_cache(make, max_bytes, file, timeout) or _open_with_empty_cache(
-            make, max_bytes, timeout
-        )
+        if file is not None and (resumed := _open_with_saved_cache(make, max_bytes, file, timeout)):
+            cluster, cache = resumed
+        else:
+            cluster, cache = make(), RecordCache(max_bytes)
+            _subscribe_cache(cluster, cache)
+            cluster.open(timeout=timeout)
+            cache.start(cluster.invalidations.last)
     except BaseException:
         if file is not None:
             file.close()
@@ -74,30 +78,17 @@ def _open_cache_file(path: Path) -> CacheFile | None:
 
 
 def _subscribe_cache(cluster: Cluster, cache: RecordCache) -> None:
-    invalidations = cluster.invalidations
-    invalidations.on_change, invalidations.on_missed, invalidations.on_rollback = (
-        cache.invalidate,
-        cache.handle_missed_invalidations,
-        cache.roll_back,
-    )
-
-
-def _open_with_empty_cache(
-    make: Callable[[], Cluster], max_bytes: int, timeout: float
-) -> tuple[Cluster, RecordCache]:
-    cluster, cache = make(), RecordCache(max_bytes)
-    _subscribe_cache(cluster, cache)
-    cluster.open(timeout=timeout)
-    cache.start(cluster.invalidations.last)
-    return cluster, cache
+    cluster.invalidations.on_change = cache.invalidate
+    cluster.invalidations.on_missed = cache.handle_missed_invalidations
+    cluster.invalidations.on_rollback = cache.roll_back
 
 
 def _open_with_saved_cache(
-    make: Callable[[], Cluster], max_bytes: int, file: CacheFile | None, timeout: float
+    make: Callable[[], Cluster], max_bytes: int, file: CacheFile, timeout: float
 ) -> tuple[Cluster, RecordCache] | None:
     """Open the cluster with the cache restored from `file`. Returns None if the file cannot be used."""
     cache = RecordCache(max_bytes)
-    origin = None if file is None else file.load(cache)
+    origin = file.load(cache)
     if origin is None:
         return None
     cluster = make()

@@ -30,7 +30,7 @@ from raftstorage.proto.util.threads import get_unpatched, shared_future, start_t
 
 from . import dialing
 from .calls import EOF, Connection
-from .client_calls import Channel, ClientCall, Endpoint, connect, start_connection
+from .client_calls import Channel, ClientCall, Endpoint, connect, rpc_error, start_connection
 from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress, ip_hint
 from .relay import RELAY_METHOD, Route, splice
 from .sockets import close_after_fork
@@ -127,9 +127,7 @@ async def speaks_tls(addresses: Iterable[tuple[str, int]]) -> bool | None:
                 _reader, writer = await asyncio.open_connection(host, port, ssl=context)
         except ssl.SSLError as error:
             return "ALERT" in (error.reason or "")
-        except TimeoutError:
-            continue
-        except OSError:  # includes a plain-text server that silently closes the connection
+        except OSError:  # includes a timeout, and a plain-text server that silently closes the connection
             continue
         writer.transport.abort()
         return True
@@ -141,7 +139,8 @@ class _Lookup(NamedTuple):
     future: Future[list[str] | Exception]
 
 
-#: Lookups whose result no connection attempt has used yet, keyed by process id, host and address family.
+#: Lookups whose result no connection attempt has used yet, keyed by process id, host and address family. The
+#: process id is needed because threads do not survive a fork.
 _pending_lookups: dict[tuple[int, str, int], _Lookup] = {}
 
 
@@ -276,7 +275,8 @@ async def _open_direct_connection(
     address: str, access: Access | None, dns_timeout: float, max_message_bytes: int
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
     candidates = await _find_candidates(address, dns_timeout)
-    access = await _negotiate_access(access, candidates())
+    if access is not None and access.allow_plaintext and await speaks_tls(candidates()) is False:
+        access = None
     tls = None if access is None else (access.context, _server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
@@ -299,16 +299,6 @@ async def _open_direct_connection(
         ) from error
     finally:
         connection.abort(ConnectionError("the connection is no longer needed"))
-
-
-async def _negotiate_access(access: Access | None, addresses: Iterable[tuple[str, int]]) -> Access | None:
-    """Return the credentials to connect with, or None for plain text.
-
-    Plain text is used if `access` is None, or if `access` allows it and the server does not use TLS.
-    """
-    return (
-        None if access is not None and access.allow_plaintext and await speaks_tls(addresses) is False else access
-    )
 
 
 async def explain_connect_error(
@@ -342,12 +332,8 @@ async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
         async with asyncio.timeout(TLS_REPORT_TIMEOUT_SECONDS):
             connection, ip_and_port = await connect(lambda: addresses, tls, MAX_MESSAGE_BYTES)
             try:
-                call = ClientCall(
-                    connection,
-                    Endpoint(ip_and_port, address, metadata, tls),
-                    "/raftstorage.v1.Admin/Identify",
-                    bytes,
-                )
+                endpoint = Endpoint(ip_and_port, address, metadata, tls)
+                call = ClientCall(connection, endpoint, "/raftstorage.v1.Admin/Identify", bytes)
                 call.done_writing()
                 await call.read()
             except grpc.aio.AioRpcError as refusal:
@@ -423,10 +409,6 @@ def resolve_access(access: CommandAccess) -> Access | None:
     return client_access() if access is None else access or None
 
 
-def rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text, None)
-
-
 def _server_name(access: Access, address: str) -> str:
     """Return the name that the server's certificate must have."""
     return access.files.server_name or partition_address(address)[0]
@@ -445,15 +427,9 @@ async def _resolve_address(address: str, dns_timeout: float) -> list[tuple[str, 
 
 async def _resolve_target(address: str, dns_timeout: float) -> str:
     """Resolve `address`, and return it as a gRPC target."""
-    return (
-        address
-        if address.startswith(UNIX_PREFIX)
-        else _format_target(await _resolve_address(address, dns_timeout))
-    )
-
-
-def _format_target(addresses: Sequence[tuple[str, int]]) -> str:
-    """Format IP addresses and ports as a gRPC target."""
+    if address.startswith(UNIX_PREFIX):
+        return address
+    addresses = await _resolve_address(address, dns_timeout)
     if any(":" in number for number, _ in addresses):  # a target has one address family, so map IPv4 to IPv6
         written = ((number if ":" in number else f"::ffff:{number}", port) for number, port in addresses)
         return "ipv6:" + ",".join(f"[{number}]:{port}" for number, port in written)
@@ -462,9 +438,8 @@ def _format_target(addresses: Sequence[tuple[str, int]]) -> str:
 
 async def _resolve_host(host: str, dns_timeout: float) -> list[str]:
     """Return the IP addresses of `host`. IPv4 comes first, because IPv6 is more often broken."""
-    lookups = {
-        _lookup_key(host, family): _start_lookup(host, family) for family in (socket.AF_INET, socket.AF_INET6)
-    }
+    keys = [(os.getpid(), host, family) for family in (socket.AF_INET, socket.AF_INET6)]
+    lookups = {key: _start_lookup(key) for key in keys}
     answers = [asyncio.wrap_future(look_up.future) for look_up in lookups.values()]
 
     def found() -> list[str]:
@@ -494,13 +469,10 @@ async def _resolve_host(host: str, dns_timeout: float) -> list[str]:
     raise rpc_error(f"cannot resolve {host}: {reason}")
 
 
-def _lookup_key(host: str, family: int) -> tuple[int, str, int]:
-    return os.getpid(), host, family  # threads do not survive a fork
-
-
-def _start_lookup(host: str, family: int) -> _Lookup:
-    """Return the pending lookup of `host`, or start one in a daemon thread, which does not delay process exit."""
-    key, now = _lookup_key(host, family), time.monotonic()
+def _start_lookup(key: tuple[int, str, int]) -> _Lookup:
+    """Return the pending lookup for `key`, or start one in a daemon thread, which does not delay process exit."""
+    _pid, host, family = key
+    now = time.monotonic()
     lookup = _pending_lookups.get(key)
     if lookup is None or (lookup.future.done() and now - lookup.started > LATE_LOOKUP_TTL_SECONDS):
         lookup = _pending_lookups[key] = _Lookup(now, shared_future())
@@ -514,9 +486,8 @@ def _start_lookup(host: str, family: int) -> _Lookup:
 
 
 def _getaddrinfo(host: str, family: int, flags: int = 0) -> list[str] | Exception:
-    getaddrinfo = (
-        get_unpatched("socket", "getaddrinfo") or socket.getaddrinfo
-    )  # gevent's getaddrinfo depends on the greenlets of its thread
+    # gevent's getaddrinfo depends on the greenlets of its thread.
+    getaddrinfo = get_unpatched("socket", "getaddrinfo") or socket.getaddrinfo
     try:
         found = getaddrinfo(host, None, family, socket.SOCK_STREAM, flags=flags)
     except (OSError, UnicodeError) as error:

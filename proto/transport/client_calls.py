@@ -31,6 +31,10 @@ _RESET_STATUS = {
 }
 
 
+def rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
+    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text, None)
+
+
 class Endpoint(NamedTuple):
     """A node's resolved address, and the credentials to present to it. It can be reused for later calls."""
 
@@ -142,13 +146,7 @@ class Channel:
             async with aclosing(answers):
                 async for response in answers:
                     return response
-            raise grpc.aio.AioRpcError(
-                grpc.StatusCode.INTERNAL,
-                grpc.aio.Metadata(),
-                grpc.aio.Metadata(),
-                "the node sent no response",
-                None,
-            )
+            raise rpc_error("the node sent no response", grpc.StatusCode.INTERNAL)
 
         return ask
 
@@ -178,8 +176,7 @@ class Channel:
                     return
                 yield response
         except TimeoutError:
-            code, none = grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata()
-            raise grpc.aio.AioRpcError(code, none, none, "the node did not respond in time", None) from None
+            raise rpc_error("the node did not respond in time", grpc.StatusCode.DEADLINE_EXCEEDED) from None
         finally:
             call.cancel()
 

@@ -30,8 +30,8 @@ from .channels import (
     open_channel,
     open_relay,
     resolve_access,
-    rpc_error,
 )
+from .client_calls import rpc_error
 from .dialing import race
 from .relay import Route, splice
 from .sockets import close_after_fork

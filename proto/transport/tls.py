@@ -240,10 +240,8 @@ def verify_in_memory(trusted: str, certificate: str, key: str, *, as_server: boo
     This runs a TLS handshake in memory. The certificate is verified as a client certificate, and with `as_server`
     also as a server certificate.
     """
-    client_context, server_context = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-    )
+    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client_context.check_hostname = False
     for context, verifies in ((client_context, as_server), (server_context, True)):
         context.load_cert_chain(certificate, key)
@@ -314,11 +312,8 @@ class Reloader(Generic[T]):
                     log.warning("cannot use the new TLS files, so the old certificate stays in use: %s", error)
                 self.problem = str(error)
             else:
-                self._current, self._accepted_by_peers, self.problem = (
-                    (signature, made),
-                    self._is_node and not reason,
-                    "",
-                )
+                self._current, self.problem = (signature, made), ""
+                self._accepted_by_peers = self._is_node and not reason
         return self._current[1]
 
 

@@ -34,12 +34,10 @@ class InlineEventLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self._loop_lock = native_lock()  # Held by the thread that is running the loop's callbacks.
-        self._entry_lock = (
-            native_lock()
-        )  # Taken before the loop lock, so that a busy loop cannot starve a thread that is waiting for it.
-        self._inline_callbacks: deque[asyncio.Handle] | None = (
-            None  # Callbacks scheduled during `run_inline`, which the same thread will run.
-        )
+        # Taken before the loop lock, so that a busy loop cannot starve a thread that is waiting for it.
+        self._entry_lock = native_lock()
+        # Callbacks scheduled during `run_inline`, which the same thread will run.
+        self._inline_callbacks: deque[asyncio.Handle] | None = None
         self._inline_thread = 0
         # Threads inside `run_inline`, which hold or wait for the loop lock.
         self._entered_threads: set[int] = set()
@@ -127,10 +125,7 @@ class InlineEventLoop(asyncio.SelectorEventLoop):
                 self._deferred.pop()()
 
     def call_soon(
-        self,
-        callback: Callable[[Unpack[Ts]], object],
-        *args: *Ts,
-        context: contextvars.Context | None = None,
+        self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback. During `run_inline`, the calling thread will run it.
 

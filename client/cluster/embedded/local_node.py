@@ -47,7 +47,8 @@ class LocalNode:
         `written` and `checked` map oids to the serials that the transaction expects. Returns False if the caller
         must send the vote with `Cluster.call_leader` instead.
         """
-        return self._replicas.vote(transaction_id, body, written, checked)
+        stream = self._replicas.local_stream()
+        return stream is not None and stream.service.vote(stream.session, transaction_id, body, written, checked)
 
     def finish(self, transaction_id: bytes, timeout: float) -> pb.Event | None:
         """Commit a voted transaction, and return the response, or None if the node has done nothing.
@@ -61,8 +62,8 @@ class LocalNode:
 
         Returns False if the file has to be uploaded instead. Raises OSError if the file cannot be accessed.
         """
-        name = self._replicas.take_file(path)
-        if name is None:
+        stream = self._replicas.local_stream()
+        if stream is None or (name := stream.service.take_file(path)) is None:
             return False
         command = pb.BlobFileCommand(upload_id=blob.upload_id, file=name, size=blob.size, crc32c=blob.crc32c)
         try:
@@ -73,7 +74,12 @@ class LocalNode:
 
     def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
         """Return the path, size and CRC32C of a blob that has its own file, or None if it must be downloaded."""
-        return run_in_loop(lambda: self._replicas.blob_file(oid, serial), runs_inline=True)
+
+        def find() -> tuple[Path, int, int] | None:
+            stream = self._replicas.local_stream()
+            return None if stream is None else stream.service.blob_file(oid, serial)
+
+        return run_in_loop(find, runs_inline=True)
 
     def _call(self, send: Callable[[Waiter[pb.Event | None]], None], timeout: float) -> pb.Event | None:
         """Run `send` on the event loop, inline if possible. Raises OSError if no response arrives."""

@@ -185,7 +185,10 @@ class EmbeddedDirectory:
         except self._module.CannotOpen as error:
             raise EmbeddedError(str(error)) from error
         if is_here is None:
-            raise DirectoryInUse(f"{self._module.in_use_message(self._directory)}. {self._sharing_advice()}")
+            raise DirectoryInUse(
+                f"{self._module.in_use_message(self._directory)}. To share the database between processes, run "
+                f"`raftstorage serve --dir {self._directory}` and connect to raftstorage://HOST:PORT"
+            )
         if self._stop_reason:
             self._stop_reason = ""
             log.warning("the database in %s is usable again", self._directory)
@@ -234,12 +237,6 @@ class EmbeddedDirectory:
         share, self._handle = self._handle, None
         if share is not None:
             await share.close()
-
-    def _sharing_advice(self) -> str:
-        return (
-            f"To share the database between processes, run `raftstorage serve --dir {self._directory}` "
-            "and connect to raftstorage://HOST:PORT"
-        )
 
     def could_serve(self) -> bool:
         """Return whether this process could take ownership of the directory if it had no owner."""

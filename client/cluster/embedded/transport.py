@@ -230,7 +230,7 @@ class LocalReplicas(Replicas):
         """
         if self._error_type is EmbeddedError and not self._closed:
             self._error_type = None
-        if welcome.exclusive and self._local_stream() is None:
+        if welcome.exclusive and self.local_stream() is None:
             error = self._exclusive_error()
             if not self._started:
                 self.fail(error)
@@ -269,7 +269,7 @@ class LocalReplicas(Replicas):
     def _check_leader(self, now: float, leader: Replica | None) -> None:
         """Do nothing. An embedded database has no elections, and a change of its owner is no outage."""
 
-    def _local_stream(self) -> LocalStream | None:
+    def local_stream(self) -> LocalStream | None:
         """Return the stream to the in-process node, or None if it cannot be used now.
 
         After None, the call must take the normal path, where it waits or fails.
@@ -280,40 +280,22 @@ class LocalReplicas(Replicas):
     @property
     def is_in_process(self) -> bool:
         """Whether the client is connected to an in-process node. Thread-safe."""
-        return self._local_stream() is not None
+        return self.local_stream() is not None
 
     def loads(self) -> Loads | None:
         """Return the in-process node's read interface, or None if there is no such node. Thread-safe."""
-        stream = self._local_stream()
+        stream = self.local_stream()
         return None if stream is None else stream.service.loads
-
-    def vote(self, transaction_id: bytes, body: bytes, written: Serials, checked: Serials) -> bool:
-        """Vote on the in-process node. Returns False if the vote must be sent as a normal request. Thread-safe."""
-        stream = self._local_stream()
-        return stream is not None and stream.service.vote(stream.session, transaction_id, body, written, checked)
 
     def interrupt(self, error: BaseException) -> None:
         """See `LocalService.interrupt`."""
-        stream = self._local_stream()
+        stream = self.local_stream()
         if stream is not None:
             stream.service.interrupt(error)
 
-    def take_file(self, path: Path) -> bytes | None:
-        """Have the in-process node hard-link a file, and return the link's name. Thread-safe.
-
-        Returns None if the node cannot link the file. Raises OSError if the file cannot be accessed.
-        """
-        stream = self._local_stream()
-        return None if stream is None else stream.service.take_file(path)
-
-    def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
-        """See `LocalNode.blob_file`."""
-        stream = self._local_stream()
-        return None if stream is None else stream.service.blob_file(oid, serial)
-
     def put_file(self, command: pb.BlobFileCommand, waiter: Waiter[pb.Event | None]) -> None:
         """Register a linked file as a blob upload. The waiter gets None if the file has to be uploaded instead."""
-        stream = self._local_stream()
+        stream = self.local_stream()
         if stream is None:
             waiter.set_result(None)
             return
@@ -325,7 +307,7 @@ class LocalReplicas(Replicas):
 
         The waiter gets None if the node cannot finish it inline and has done nothing.
         """
-        stream = self._local_stream()
+        stream = self.local_stream()
         if stream is None:
             waiter.set_result(None)
             return

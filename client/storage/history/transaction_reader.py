@@ -52,17 +52,10 @@ class CommittedTransaction(TransactionRecord):
     """
 
     def __init__(
-        self,
-        message: pb.CommittedTransaction,
-        rest: Callable[[], Iterator[pb.Transactions]] = lambda: iter(()),
+        self, message: pb.CommittedTransaction, rest: Callable[[], Iterator[pb.Transactions]] = lambda: iter(())
     ) -> None:
-        super().__init__(
-            message.tid,
-            message.status.decode("latin-1") or " ",
-            message.user,
-            message.description,
-            message.extension,
-        )
+        status = message.status.decode("latin-1") or " "
+        super().__init__(message.tid, status, message.user, message.description, message.extension)
         self.transaction_id = message.transaction_id
         self._records = message.records
         self._rest = rest

@@ -26,7 +26,6 @@ from .snapshot_reader import ObjectRevision
 #: Maximum number of transaction headers per request.
 PAGE_SIZE = 1000
 Description = dict[str, Any]
-Filter = Callable[[Description], object]
 
 
 class _CurrentState(NamedTuple):
@@ -190,34 +189,6 @@ class Undo:
             return True
         whose = state.tid or state.blob
         return self._reader.blob_info(oid, self._tid) == (self._reader.blob_info(oid, whose) if whose else None)
-
-
-def select_undoable(
-    read: Callable[[int], Iterable[Description]], first: int, last: int, accepts: Filter | None
-) -> list[Description]:
-    """Return the entries for `undoLog`. `read(page_size)` yields all undoable transactions, newest first."""
-    if last < 0:
-        last = first - last
-    found: list[Description] = []
-    number = 0
-    if last <= first:
-        return found
-    for description in read(last if accepts is None else PAGE_SIZE):
-        if accepts is None or accepts(description):
-            if number >= first:
-                found.append(description)
-            number += 1
-            if number >= last:
-                break
-    return found
-
-
-def specification_filter(specification: Mapping[str, Any] | None) -> Filter | None:
-    """Return the filter for `undoInfo`, which accepts the entries that contain all items of `specification`."""
-    if not specification:
-        return None
-    wanted = dict(specification)
-    return lambda description: all(description.get(key) == value for key, value in wanted.items())
 
 
 def iter_undoable(cluster: Cluster, last: bytes, wanted: int) -> Iterator[Description]:

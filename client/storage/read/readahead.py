@@ -478,9 +478,8 @@ class ReadAhead:
             batch.arriving = True
             records = {} if event is None else records_by_oid(event.records)
             buffered: dict[bytes, RevisionData] = {}
-            if (
-                is_long and len(held := self._cache.filter_cached(records.keys())) < _CACHED_PER_BATCH / 2
-            ):  # many cached records would indicate a repeated scan, which uses the cache
+            # Many cached records would indicate a repeated scan, which uses the cache.
+            if is_long and len(held := self._cache.filter_cached(records.keys())) < _CACHED_PER_BATCH / 2:
                 first = list(islice(filterfalse(held.__contains__, records), _CACHED_PER_BATCH))
                 buffered, records = records, {oid: records.pop(oid) for oid in first}
                 self._add_scan_buffer(_ScanBuffer(epoch, as_of, buffered, set(buffered)))

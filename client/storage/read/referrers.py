@@ -103,9 +103,7 @@ class ReferrerTable:
         while self._size > MAX_REFERENCES and self._by_oid:
             self._remove_references(self._by_oid.popitem(last=False)[1])
         self._by_oid[referrer.oid] = referrer
-        if (
-            len(referrer.references) == 1
-        ):  # such as a BTree bucket's link to the next bucket, which has no siblings
+        if len(referrer.references) == 1:  # such as a BTree bucket's link to the next one, which has no siblings
             self._by_reference.setdefault(referrer.references[0], referrer)
         else:
             self._by_reference.update(dict.fromkeys(referrer.references, referrer))

@@ -6,7 +6,7 @@ from typing import Any
 
 from persistent.TimeStamp import TimeStamp
 from raftstorage.proto.records import record_class
-from transaction.interfaces import TransactionError, TransientError
+from transaction.interfaces import TransientError
 
 
 def _format_oid(oid: bytes) -> str:
@@ -64,10 +64,6 @@ class ReadConflictError(ConflictError):
     """An object that this transaction read was changed by another transaction or removed by a pack."""
 
     text = "database read conflict error"
-
-
-class DanglingReferenceError(POSError, TransactionError):  # type: ignore[misc]
-    """An object refers to another object that does not exist."""
 
 
 class UndoError(POSError):
