@@ -119,8 +119,12 @@ def _apply_step(value: Any, steps: Steps) -> Iterator[tuple[Any, Steps]]:
         )
         if found is not None:
             yield found, left
-    elif resolved := _resolve_names(value, list(takewhile(lambda each: each is not ..., steps))):
+    elif resolved := _resolve_names(value, list(takewhile(_is_name, steps))):
         yield resolved[0].value, steps[resolved[1] :]
+
+
+def _is_name(step: Any) -> bool:
+    return step is not ...
 
 
 def resolve_path(start: Any, path: str) -> tuple[list[PathStep], str]:
