@@ -85,13 +85,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _partition_ports() -> None:
-    """Give each pytest-xdist worker its own port range, so that two workers cannot choose the same port."""
+    """Give each pytest-xdist worker its own port range, so that two workers cannot choose the same port.
+
+    The ranges lie below the product's own, from which commands such as `demo` choose in their subprocesses.
+    """
     if "PYTEST_XDIST_WORKER" in os.environ:
         workers = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         # The replacement of a crashed worker gets a new number, and shares a range.
         number = int(os.environ["PYTEST_XDIST_WORKER"].removeprefix("gw")) % workers
-        share = len(local._PORTS) // workers
-        local._PORTS = local._PORTS[number * share : (number + 1) * share]
+        ports = range(local._PORTS.start // 2, local._PORTS.start)
+        share = len(ports) // workers
+        local._PORTS = ports[number * share : (number + 1) * share]
 
 
 def _restore_sigint() -> None:
