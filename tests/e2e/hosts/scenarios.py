@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -419,8 +420,14 @@ def clock_forward(lab):
     lab.watch()
     moment, events = time.time(), history.read_events(lab.directory)
     committed = sum((each["operation"], each["result"]) == ("write", "ok") for each in events)
-    restore = "restore", "backup", "--at", f"{moment:.3f}", "--dir", "restored"
-    lab.wait_until(lambda: not lab.run_command(*restore)[0], 60, "the backup could restore that time")
+
+    def is_restored():
+        """Restore `moment`. The backup job may lag behind, since it waits between retries."""
+        shutil.rmtree(lab.directory / "restored", ignore_errors=True)
+        status, output = lab.run_command("restore", "backup", "--at", f"{moment:.3f}", "--dir", "restored")
+        return not status and "ends before the requested time" not in output
+
+    lab.wait_until(is_restored, 90, "the backup could restore that time")
     _, output = lab.run_command("shell", "embedded:restored", "-c", "print(sum(map(len, root['lists'])) // 2)")
     count = output.split()[-1]
     lab.expect(count.isdigit() and abs(int(count) - committed) < 10, f"restored {count} of {committed} commits")
@@ -463,7 +470,8 @@ def snapshot_forgotten(lab):
     lab.wait_until(lambda: lab.read_metric(node, "snapshot_fetch_done_bytes"), 60, "a snapshot was on its way")
     lab.fault_began = time.monotonic()
     lab.hosts.forget_connections(lab.everyone, lab.everyone)
-    wait_until_caught_up(lab, node, 72 / 4 + 2 * MAX_PAUSE_SECONDS)
+    # If the leader changes, the follower needs a second snapshot, because the new leader has kept no log.
+    wait_until_caught_up(lab, node, 2 * 72 / 4 + 2 * MAX_PAUSE_SECONDS)
     lab.watch()
 
 
