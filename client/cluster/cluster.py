@@ -419,13 +419,16 @@ class Cluster:
         """Run a flow to completion, and return the response and the address of the replica that sent it.
 
         The flow runs in the calling thread for as long as its requests can be sent inline, and then moves to the
-        event loop. See `Replicas.launch` for `epoch`. Raises RequestRefused if the response is a failure.
+        event loop. See `Replicas.launch` for `epoch`. It defaults to the current epoch, so that a rollback also
+        fails a flow that has not reached the loop yet. Raises RequestRefused if the response is a failure.
         """
         started = time.perf_counter()
         address = ""
+        if epoch is None:
+            epoch = self.invalidations.accepted_epoch
         try:
             step = next(flow)
-            while (send := step.send) is not None and epoch in (None, self.invalidations.accepted_epoch):
+            while (send := step.send) is not None and epoch == self.invalidations.accepted_epoch:
                 flow_input: FlowInput
                 try:
                     event = self._send_inline(send, step.timeout)
@@ -542,18 +545,20 @@ class Cluster:
         at_least: bytes,
         unchanged_since: retry.UnchangedSince | None = None,
         siblings: Sequence[bytes] = (),
+        epoch: int | None = None,
     ) -> pb.Record:
         """Load an object's latest revision before `before` from any replica that has applied `at_least`.
 
         `unchanged_since` can name an earlier tid that is sufficient for this object. The replica may return the
-        records of `siblings` too. Raises RequestRefused if the replica refuses the load.
+        records of `siblings` too. `epoch` is the rollback epoch in which the caller checked its snapshot. Raises
+        RequestRefused if the replica refuses the load.
         """
         request = pb.LoadBefore()  # assigning the fields is faster than passing them to the constructor
         request.oid, request.before, request.at_least, request.in_pieces = oid, before, at_least, True
         if siblings:
             request.siblings.extend(siblings)
         flow = retry.load_flow(self.context, request, self.wait_timeout, unchanged_since)
-        record = self._run("load_before", flow)[0].record
+        record = self._run("load_before", flow, epoch)[0].record
         if record.next_piece:
             self._load_remaining_pieces(oid, record, self.wait_timeout)
         return record

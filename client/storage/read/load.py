@@ -54,7 +54,7 @@ class Loader:
         """Load an object's latest revision before `tid`."""
         invalidations = self.cluster.invalidations
         before, clamped = self._clamp_tid(tid) if _preceding(tid) > invalidations.last else (tid, False)
-        if invalidations.accepted_epoch:
+        if epoch := invalidations.accepted_epoch:
             check_load_snapshot(invalidations, oid, tid)
         if (node := self.cluster.local_node) is not None and (found := node.load(oid, before)) is not None:
             self.cache.misses += 1
@@ -82,7 +82,7 @@ class Loader:
             return cached[:] if not clamped else (cached.data, cached.serial, None)
         siblings = ahead.choose_siblings(oid, before) if ahead is not None and ahead.max_objects else None
         try:
-            record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids)
+            record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids, epoch)
         except RequestRefused:
             self._raise_if_deleted(oid)
             veto_zodb_commit(None)
@@ -105,7 +105,9 @@ class Loader:
             ahead.on_fetched(oid, record, as_of, siblings)
         return data, serial, None if clamped else next_serial  # if clamped, it is after lastTransaction()
 
-    def _load_from_cluster(self, oid: bytes, before: bytes, siblings: Sequence[bytes]) -> tuple[pb.Record, bytes]:
+    def _load_from_cluster(
+        self, oid: bytes, before: bytes, siblings: Sequence[bytes], epoch: int
+    ) -> tuple[pb.Record, bytes]:
         """Fetch the latest revision before `before`, and if possible those of `siblings`.
 
         Return the record, and the tid as of which it is known to be valid.
@@ -115,7 +117,7 @@ class Loader:
         last = self.cluster.invalidations.last
         as_of = last if before == Z64 else _preceding(before)
         try:
-            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since, siblings), as_of
+            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since, siblings, epoch), as_of
         except RequestRefused as refused:
             if refused.reason == pb.PACKED:
                 raise
@@ -127,7 +129,7 @@ class Loader:
             raise to_zodb_error(error) from error
         # The object may have been created later. Check with a replica that has applied `last`.
         with zodb_errors(oid, unless={pb.PACKED}):
-            return self.cluster.load(oid, before, last, self.cache.unchanged_since), last
+            return self.cluster.load(oid, before, last, self.cache.unchanged_since, epoch=epoch), last
 
     def _clamp_tid(self, tid: bytes) -> tuple[bytes, bool]:
         """Limit `tid` to the tid just after `lastTransaction()`. Also return whether `tid` was lowered."""
@@ -190,7 +192,7 @@ class Loader:
         if found is not None:
             return found
         try:  # the object was created later, unless the node refuses the read because of a pack or a gap
-            self._load_from_cluster(oid, self._clamp_tid(before)[0], ())
+            self._load_from_cluster(oid, self._clamp_tid(before)[0], (), self.cluster.invalidations.accepted_epoch)
         except RequestRefused:
             raise POSException.ReadConflictError("the requested revision was packed away", oid=oid) from None
         return None, Z64, None

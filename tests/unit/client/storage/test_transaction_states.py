@@ -216,3 +216,24 @@ def test_one_snapshot_and_the_true_outcome(site, state, event, wait_for):
         with site.change() as root:
             assert root["report"]["n"] == (0 if error else 100)
             assert error or root["report"]["order"]["item"] == "book"
+
+
+@pytest.mark.parametrize("event", ["rollback"])
+@pytest.mark.parametrize("step", ["load", "_send_inline"])
+def test_a_rollback_fails_a_load_that_is_about_to_be_sent(site, step, wait_for, monkeypatch):
+    """The load must not wait for a transaction that the rollback has discarded."""
+    with contextlib.closing(site.open()) as db:
+        cluster, root = db.storage.cluster, db.open(transaction.TransactionManager()).root()
+        bank, original = root["bank"], getattr(cluster, step)
+        db.storage.cache.clear()
+        bank._p_deactivate()
+
+        def roll_back_first(*arguments):
+            monkeypatch.setattr(cluster, step, original)
+            site.roll_back("rollback")
+            wait_for(lambda: cluster.invalidations.accepted_epoch, "the client to notice the rollback")
+            return original(*arguments) if step == "load" else None
+
+        monkeypatch.setattr(cluster, step, roll_back_first)
+        with pytest.raises(ConflictError, match="rolled back"):
+            bank["n"]
