@@ -152,7 +152,7 @@ _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
-    hides_a_failover_from_transactions: 24,
+    hides_a_failover_from_transactions: 8,
     reports_an_unknown_outcome_as_lost: 0,
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}

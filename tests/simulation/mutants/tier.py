@@ -93,10 +93,10 @@ def sweeps_named_databases() -> AbstractContextManager[object]:
 MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     marks_before_upload: (0, "is not in the store"),
     sweeps_the_current_epoch: (33, "visible blob"),
-    does_not_fence: (47, "visible blob"),
+    does_not_fence: (43, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
-    does_not_read_back: (13, "is corrupt"),
+    does_not_read_back: (11, "is corrupt"),
     ignores_the_grace_period: (0, "within the grace period"),
     sweeps_named_databases: (2, "destroys"),
 }

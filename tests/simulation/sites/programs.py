@@ -39,6 +39,7 @@ PATCHED_MODULE_PREFIXES = (
     "raftstorage.client.",
     "raftstorage.ops.backups.",
     "raftstorage.ops.commands.",
+    "raftstorage.ops.retries",
     "raftstorage.ops.sites.",
     "raftstorage.ops.tier.",
 )
@@ -133,6 +134,8 @@ class Programs:
         log = _Log(self)
         with ExitStack() as stack:
             stack.enter_context(mock.patch.object(os, "urandom", self.world.random("urandom").randbytes))
+            # A module that is not patched would stop the whole simulation by sleeping.
+            stack.enter_context(mock.patch.object(time, "sleep", side_effect=Violation("a module really sleeps")))
             for module in [each for name, each in sys.modules.items() if name.startswith(PATCHED_MODULE_PREFIXES)]:
                 names = vars(module)
                 found = {name: substitutes[id(each)] for name, each in names.items() if id(each) in substitutes}
