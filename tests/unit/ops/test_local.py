@@ -235,10 +235,18 @@ def test_no_port_is_returned_twice_before_its_node_can_bind_it() -> None:
     assert len(set(ports)) == 900
 
 
-def test_ops_does_not_import_the_node_or_zodb() -> None:
+@pytest.mark.parametrize(
+    ("names", "unneeded"),
+    [
+        pytest.param("commands", ("raftstorage.node", "rocksdict"), id="all commands"),
+        pytest.param("['status', 'member', 'up']", ("ZODB",), id="commands that read no records"),
+    ],
+)
+def test_commands_do_not_import_what_they_do_not_need(names: str, unneeded: tuple[str, ...]) -> None:
     code = (
         "import sys, typer, raftstorage.ops.local; from raftstorage.ops.cli import app;"
-        "dict(typer.main.get_command(app).commands); print(json.dumps(sorted(sys.modules)))"
+        f"commands = typer.main.get_command(app).commands; [commands[name] for name in {names}];"
+        "print(json.dumps(sorted(sys.modules)))"
     )
     done = subprocess.run(
         [sys.executable, "-c", "import json;" + code],
@@ -249,4 +257,4 @@ def test_ops_does_not_import_the_node_or_zodb() -> None:
     modules: list[Any] = json.loads(done.stdout)
     # The diagnostics package is the one part of the node that commands use. It imports only `proto`.
     modules = [m for m in modules if m != "raftstorage.node" and not m.startswith("raftstorage.node.diagnostics")]
-    assert not [m for m in modules if m.startswith(("raftstorage.node", "ZODB", "rocksdict"))]
+    assert not [m for m in modules if m.startswith(unneeded)]

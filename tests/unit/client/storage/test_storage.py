@@ -410,7 +410,7 @@ def test_conflict_on_a_direct_stream_waits_for_the_invalidation(
     conflict_reply = pb.Event(
         vote=pb.VoteReply(conflicts=[pb.Failure(reason=pb.CONFLICT, oid=oid, serial=latest)])
     )
-    monkeypatch.setattr(storage.cluster._direct, "call", lambda *arguments, **options: conflict_reply)
+    monkeypatch.setattr(storage.cluster._direct, "send", lambda *arguments: conflict_reply)
     seen: list[bytes] = []
 
     def vote() -> None:
