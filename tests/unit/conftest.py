@@ -410,7 +410,7 @@ class FakeCluster:
 
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
-    # A fake cluster's feature level does not rise by itself, so each wait for a higher level would time out.
+    # A fake cluster's feature level never rises, so each wait for a higher level would time out.
     monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.01)
     fake = FakeCluster()
     yield fake

@@ -50,7 +50,7 @@ def load_jsonl(
 ) -> int:
     """Add a new member for each line of a JSON Lines file. Either all lines are loaded, or none.
 
-    The arguments, the result and the errors are those of `load_csv`, with a line in place of a row.
+    The arguments, the result and the errors are those of `load_csv`, with a line instead of a row.
     """
     loader = Loader(collection, types, references, columns, update=update)
     parsers: dict[str, Parser] = {}

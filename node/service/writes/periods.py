@@ -175,7 +175,7 @@ class PeriodRecorder:
         A clock that jumps ahead leaves a gap of that size between two tids. Without such a gap, the clock has
         drifted or has always been wrong. The leader has seen no jump after the tid `watched_after`, so a later gap
         is only a pause. Any earlier gap may be the jump, so the first one counts. Only a majority that confirms
-        the time would have overruled such a clock at once, before a pause could follow.
+        the time would have overruled such a clock immediately, before a pause could follow.
         """
         if now < MIN_PLAUSIBLE_TIME:
             return check.last

@@ -72,12 +72,12 @@ class Outcome:
 class Lab(ExitStack):
     """The hosts and their processes. `begin` starts a scenario, `watch` checks it, and `finish` checks the data.
 
-    `patience` multiplies all limits on time, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
+    `time_scale` multiplies all time limits, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
     """
 
-    def __init__(self, directory: Path, layout: Layout, *, patience: float = 1, has_peers: bool = True) -> None:
+    def __init__(self, directory: Path, layout: Layout, *, time_scale: float = 1, has_peers: bool = True) -> None:
         super().__init__()
-        self.directory, self.layout, self.patience = directory, layout, patience
+        self.directory, self.layout, self.time_scale = directory, layout, time_scale
         self.nodes = tuple(f"n{number}" for number in range(1, layout.nodes + 1))
         self.everyone = (*self.nodes, *CLIENTS)
         self.hosts = Hosts((*self.everyone, OPERATOR, SITE), directory)
@@ -100,10 +100,10 @@ class Lab(ExitStack):
 
     def wait_until(self, condition: Callable[[], object], seconds: float, what: str) -> None:
         """Poll `condition`, and record a shortfall if it does not hold within `seconds`."""
-        deadline = time.monotonic() + seconds * self.patience
+        deadline = time.monotonic() + seconds * self.time_scale
         while not (holds := condition()) and time.monotonic() < deadline:
             time.sleep(0.25)
-        self.expect(holds, f"waited {seconds * self.patience:.0f} s in vain until {what}")
+        self.expect(holds, f"waited {seconds * self.time_scale:.0f} s in vain until {what}")
 
     # ---- setup ----
 
@@ -337,7 +337,7 @@ class Lab(ExitStack):
         """
         began, outcome = self.fault_began, self.outcome
         time.sleep(max(0.0, began + seconds - time.monotonic()))
-        if limit is not None and self.patience > 1:
+        if limit is not None and self.time_scale > 1:
             since = time.monotonic()
             self.wait_until(lambda: self.have_clients_worked_since(since), limit, "all clients worked again")
         ended = time.monotonic()
@@ -356,8 +356,8 @@ class Lab(ExitStack):
             self.expect(outcome.health == "unavailable", f"nothing commits, but status says {outcome.health}")
             self.expect_critical_alert()
         else:
-            self.expect(outcome.pause <= limit * self.patience, f"writes paused for {outcome.pause:.1f} s")
-            self.expect(read_pause <= limit * self.patience, f"reads paused for {read_pause:.1f} s")
+            self.expect(outcome.pause <= limit * self.time_scale, f"writes paused for {outcome.pause:.1f} s")
+            self.expect(read_pause <= limit * self.time_scale, f"reads paused for {read_pause:.1f} s")
             self.expect(outcome.health != "unavailable", "commits succeed, but status says unavailable")
         self.heal()
         healed = time.monotonic()

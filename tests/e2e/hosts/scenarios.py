@@ -297,7 +297,7 @@ def slow_disk_leader(lab):
     handed_over = time.monotonic()
     time.sleep(5)
     seconds = lab.measure_median_commit(handed_over)
-    lab.expect(seconds < 0.35 * lab.patience, f"the median commit takes {seconds:.1f} s")
+    lab.expect(seconds < 0.35 * lab.time_scale, f"the median commit takes {seconds:.1f} s")
     lab.watch()
 
 

@@ -558,7 +558,7 @@ def test_closing_during_a_commit_does_not_report_the_commit_as_aborted(
     monkeypatch.setattr(Wal, "write_many", write)
     monkeypatch.setattr(log_writer, "MAX_INLINE_SYNC_SECONDS", -1.0)  # as if the disk had been slow before
     with ThreadPoolExecutor(2) as pool:
-        outcome = pool.submit(commit_new, storage, b"under way")
+        outcome = pool.submit(commit_new, storage, b"in flight")
         assert entered.wait(30)
         closing = pool.submit(storage.close)
         with pytest.raises(CommitOutcomeUnknown, match="closed"):
