@@ -274,5 +274,6 @@ class Ownership:
         epoch = self._cluster.begin(number, self._store.name)
         if not self._complete_epoch(epoch):
             raise TierError(f"another cluster has just begun an epoch in {self._store.name}. Stop that cluster")
-        self._store.remove(HALT_KEY)
+        if self._read(HALT_KEY) is not None:  # a store that refuses deletions also refuses a needless one
+            self._store.remove(HALT_KEY)
         return epoch
