@@ -235,11 +235,15 @@ def test_no_port_is_returned_twice_before_its_node_can_bind_it() -> None:
     assert len(set(ports)) == 900
 
 
+#: The commands whose modules import ZODB. Every other command must load without it.
+RECORD_COMMANDS = ["backup", "follow", "migrate", "promote", "restore", "revert"]
+
+
 @pytest.mark.parametrize(
     ("names", "unneeded"),
     [
         pytest.param("commands", ("raftstorage.node", "rocksdict"), id="all commands"),
-        pytest.param("['status', 'member', 'up']", ("ZODB",), id="commands that read no records"),
+        pytest.param(f"set(commands) - set({RECORD_COMMANDS})", ("ZODB",), id="all other commands"),
     ],
 )
 def test_commands_do_not_import_what_they_do_not_need(names: str, unneeded: tuple[str, ...]) -> None:

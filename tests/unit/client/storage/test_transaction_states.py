@@ -219,9 +219,11 @@ def test_one_snapshot_and_the_true_outcome(site, state, event, wait_for):
 
 
 @pytest.mark.parametrize("event", ["rollback"])
-@pytest.mark.parametrize("step", ["load", "_send_inline"])
-def test_a_rollback_fails_a_load_that_is_about_to_be_sent(site, step, wait_for, monkeypatch):
-    """The load must not wait for a transaction that the rollback has discarded."""
+@pytest.mark.parametrize(
+    ("read", "step"), [("load", "load"), ("load", "_send_inline"), ("history", "_send_inline")]
+)
+def test_a_rollback_fails_a_read_that_is_about_to_be_sent(site, read, step, wait_for, monkeypatch):
+    """The read must not wait for a transaction that the rollback has discarded."""
     with contextlib.closing(site.open()) as db:
         cluster, root = db.storage.cluster, db.open(transaction.TransactionManager()).root()
         bank, original = root["bank"], getattr(cluster, step)
@@ -235,5 +237,6 @@ def test_a_rollback_fails_a_load_that_is_about_to_be_sent(site, step, wait_for, 
             return original(*arguments) if step == "load" else None
 
         monkeypatch.setattr(cluster, step, roll_back_first)
+        reads = {"load": lambda: bank["n"], "history": lambda: db.storage.history(bank._p_oid)}
         with pytest.raises(ConflictError, match="rolled back"):
-            bank["n"]
+            reads[read]()

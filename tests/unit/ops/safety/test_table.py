@@ -76,6 +76,7 @@ QUICK = {
     ("export", "filling"),
     ("pack", "filling"),
     ("promote --force", "inherited"),
+    ("blobs adopt", "locked"),
 }
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {
