@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Protocol, Self, overload
 
 from raftstorage.node.diagnostics.status import has_quorum, leader_of
-from raftstorage.ops.admin.status import StatusClient
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.child import PARENT_VARIABLE
 from raftstorage.ops.output.errors import ClusterError as ClusterError
 from raftstorage.ops.output.errors import require_cryptography

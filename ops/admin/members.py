@@ -9,7 +9,8 @@ from typing import Any
 
 import grpc
 from raftstorage.node.diagnostics.status import NodeStatus, group_by_cluster, leader_of
-from raftstorage.ops.admin.status import StatusClient, find_unqueried_members, scalar_fields
+from raftstorage.ops.admin.polling import StatusClient, find_unqueried_members
+from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc

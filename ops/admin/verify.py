@@ -11,7 +11,8 @@ from typing import Any
 import grpc
 from raftstorage.node.diagnostics.status import leader_of
 from raftstorage.ops.admin.members import list_members
-from raftstorage.ops.admin.status import CHANNEL_OPTIONS, ClusterPoller, StatusClient, error_status, scalar_fields
+from raftstorage.ops.admin.polling import CHANNEL_OPTIONS, ClusterPoller, StatusClient, error_status
+from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc

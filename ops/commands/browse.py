@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 from raftstorage.node.diagnostics.databases import summarize_databases
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
-from raftstorage.ops.admin.status import STATUS_TIMEOUT_SECONDS, query_cluster
+from raftstorage.ops.admin.polling import STATUS_TIMEOUT_SECONDS, query_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import apply_uri, database_uri_option
 from raftstorage.ops.arguments.options import ClusterTimeout

@@ -8,7 +8,8 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.node.diagnostics.status import SHORT_ID_LENGTH, NodeStatus, describe_client, describe_object
-from raftstorage.ops.admin.status import ClusterPoller, hold_as_json, scalar_fields
+from raftstorage.ops.admin.polling import ClusterPoller
+from raftstorage.ops.admin.status_json import hold_as_json, scalar_fields
 from raftstorage.ops.arguments.database import DatabaseGroup, database_option
 from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTimeout
 from raftstorage.ops.output.errors import CommandError

@@ -12,12 +12,9 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
 from raftstorage.node.diagnostics.status import leader_of
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
-from raftstorage.ops.admin.status import (
-    STATUS_TIMEOUT_SECONDS,
-    database_as_json,
-    print_database_table,
-    query_cluster,
-)
+from raftstorage.ops.admin.polling import STATUS_TIMEOUT_SECONDS, query_cluster
+from raftstorage.ops.admin.status import print_database_table
+from raftstorage.ops.admin.status_json import database_as_json
 from raftstorage.ops.arguments.database import DatabaseCommand, database_option
 from raftstorage.ops.arguments.options import JsonOption, LeaderTimeout, NodeTimeout
 from raftstorage.ops.connect.clusters import open_cluster

@@ -1,4 +1,4 @@
-"""`raftstorage status`: options and exit status. The queries and tables are in `ops.admin.status`."""
+"""`raftstorage status`: options and exit status. The queries and tables are in `ops.admin`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import Annotated
 
 import typer
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
-from raftstorage.ops.admin import status as status_module
-from raftstorage.ops.admin.status import print_findings
+from raftstorage.ops.admin import status_json
+from raftstorage.ops.admin.polling import query_cluster
+from raftstorage.ops.admin.status import print_findings, print_status_table
 from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTimeout
 from raftstorage.ops.output.terminal import NON_TERMINAL_WIDTH, cli_command, print_json
 from rich.console import Console
@@ -27,15 +28,15 @@ def status(
 
     The cluster is healthy, degraded or unavailable. Exits with status 1 if it is unavailable (cannot commit).
     """
-    statuses = status_module.query_cluster(addresses, timeout)
+    statuses = query_cluster(addresses, timeout)
     if as_json:
         findings = [asdict(finding) for finding in diagnose(statuses)]
-        print_json(status_module.as_json(statuses) | {"findings": findings})
+        print_json(status_json.as_json(statuses) | {"findings": findings})
     else:
         console = Console()
         if not console.is_terminal:
             console.width = NON_TERMINAL_WIDTH
-        status_module.print_status_table(statuses, console)
+        print_status_table(statuses, console)
         print_findings(statuses, console)
     health = assess_health(statuses)
     if health == "unavailable" or (strict and health == "degraded"):

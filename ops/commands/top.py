@@ -15,7 +15,8 @@ from typing import Annotated
 import typer
 from raftstorage.node.diagnostics.overview import Overview, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus, can_commit
-from raftstorage.ops.admin.status import HEALTH_STYLES, ClusterPoller
+from raftstorage.ops.admin.polling import ClusterPoller
+from raftstorage.ops.admin.status import HEALTH_STYLES
 from raftstorage.ops.arguments.options import NodeAddresses, NodeTimeout
 from raftstorage.ops.output.terminal import NON_TERMINAL_WIDTH, cli_command
 from rich.console import Console, Group, RenderableType

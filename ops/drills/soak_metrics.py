@@ -22,7 +22,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from raftstorage.ops.admin.status import StatusClient
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.local import ClusterError, LocalCluster
 from raftstorage.proto import admin_pb2 as pb
 

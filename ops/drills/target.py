@@ -10,7 +10,7 @@ from typing import Protocol
 
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
 from raftstorage.ops.admin.members import call_leader
-from raftstorage.ops.admin.status import StatusClient
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.util.text import format_count

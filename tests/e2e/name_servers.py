@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.ops.admin.status import StatusClient
+from raftstorage.ops.admin.polling import StatusClient
 
 from tests.support.dns_server import A, parse_question, reply
 from tests.unit.conftest import FakeCluster

@@ -24,7 +24,7 @@ from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.direct import DirectStream
 from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.diagnostics.problems import split_problem
-from raftstorage.ops.admin.status import StatusClient
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb

@@ -21,7 +21,8 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
 from raftstorage.client.storage.commit import waiting_threads
 from raftstorage.client.storage.commit.tpc import SELF_RESOLVING_MODULES
-from raftstorage.ops.admin.status import as_json, query_cluster
+from raftstorage.ops.admin.polling import query_cluster
+from raftstorage.ops.admin.status_json import as_json
 from zc.zlibstorage import ZlibStorage
 from ZODB.POSException import ConflictError, StorageTransactionError
 from ZODB.tests.hexstorage import HexStorage

@@ -12,8 +12,9 @@ from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
 from raftstorage.ops.addresses import split_addresses
-from raftstorage.ops.admin import status as status_module
-from raftstorage.ops.admin.status import as_json, print_findings, print_status_table
+from raftstorage.ops.admin import polling
+from raftstorage.ops.admin.status import print_findings, print_status_table
+from raftstorage.ops.admin.status_json import as_json
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
@@ -460,14 +461,14 @@ def run_status(monkeypatch: pytest.MonkeyPatch) -> RunStatus:
     """
 
     def run(replies: Mapping[str, pb.StatusReply], *args: str) -> tuple[int, dict[str, Any]]:
-        class Client(status_module.StatusClient):
+        class Client(polling.StatusClient):
             def query(
                 self, timeout: float = 2.0, addresses: Sequence[str] | None = None, **how: bool
             ) -> list[NodeStatus]:
                 targets = self._addresses if addresses is None else addresses
                 return [NodeStatus(each, replies.get(each), "refused") for each in targets]
 
-        monkeypatch.setattr(status_module, "StatusClient", Client)
+        monkeypatch.setattr(polling, "StatusClient", Client)
         result = CliRunner().invoke(app, ["status", "--json", *args])
         return result.exit_code, json.loads(result.stdout)
 

@@ -9,7 +9,8 @@ from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.overview import NO_VALUE, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.service.admin.cluster_monitor import _redact
-from raftstorage.ops.admin.status import StatusClient, print_findings
+from raftstorage.ops.admin.polling import StatusClient
+from raftstorage.ops.admin.status import print_findings
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from raftstorage.node.diagnostics.status import NodeStatus
-from raftstorage.ops.admin import status as status_module
+from raftstorage.ops.admin import polling
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2 as pb
 from typer.testing import CliRunner
@@ -25,7 +25,7 @@ def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         for number, name in (("1a", "[bold]web"), ("1b", ""))
     ]
 
-    class Nodes(status_module.StatusClient):
+    class Nodes(polling.StatusClient):
         def call(
             self, method: str, request: Any, timeout: float, addresses: Sequence[str], *, wait: bool = False
         ) -> dict[str, Any]:
@@ -44,7 +44,7 @@ def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             ended.append(request.id)
             return pb.EndClientReply(aborted=1)
 
-    monkeypatch.setattr(status_module, "StatusClient", Nodes)
+    monkeypatch.setattr(polling, "StatusClient", Nodes)
     return ended
 
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 from raftstorage.node.diagnostics.overview import build_overview
 from raftstorage.node.diagnostics.status import NodeStatus
-from raftstorage.ops.admin.status import ClusterPoller, StatusClient
+from raftstorage.ops.admin.polling import ClusterPoller, StatusClient
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands.top import _render_frame, top
 from raftstorage.proto import admin_pb2 as pb

@@ -1,0 +1,99 @@
+"""Converts the status of a cluster to JSON-serializable dicts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from google.protobuf.message import Message
+from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
+from raftstorage.node.diagnostics.findings import assess_health
+from raftstorage.node.diagnostics.status import (
+    NodeStatus,
+    find_current_reply,
+    has_quorum,
+    leader_of,
+)
+from raftstorage.node.diagnostics.upkeep import is_overdue, list_notices
+from raftstorage.proto import SOFTWARE_VERSION
+from raftstorage.proto import admin_pb2 as pb
+
+
+def scalar_fields(message: Message) -> dict[str, Any]:
+    """Convert a protobuf message to a JSON-serializable dict, omitting nested messages."""
+    found: dict[str, Any] = {}
+    for field in message.DESCRIPTOR.fields:
+        match getattr(message, field.name):
+            case _ if field.message_type is not None:
+                pass
+            case bytes() as data:
+                found[field.name] = data.hex()
+            case str() | int() | float() as value:
+                found[field.name] = value
+            case values:
+                found[field.name] = list(values)
+    return found
+
+
+def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
+    """Convert the status of the whole cluster to a JSON-serializable dict."""
+    leader = leader_of(statuses)
+    nodes: list[dict[str, Any]] = []
+    for status in statuses:
+        node: dict[str, Any] = {"address": status.address, "reachable": status.reply is not None}
+        reply = status.reply
+        if reply is None:
+            node["error"] = status.error
+        else:
+            node |= scalar_fields(reply)
+            node["certificate"] = scalar_fields(reply.certificate)
+            node["followed"] = scalar_fields(reply.followed) if reply.HasField("followed") else None
+            node["tier"] = scalar_fields(reply.tier) if reply.HasField("tier") else None
+            node["upkeep"] = dict(sorted(reply.upkeep.settings.options.items()))
+            node["copies"] = [scalar_fields(copy) for copy in reply.copies]
+            node["holds"] = [{"client": scalar_fields(hold.client), **hold_as_json(hold)} for hold in reply.holds]
+            node["contended"] = _contended_as_json(reply.contended)
+            node["peers"] = [scalar_fields(peer) for peer in reply.peers]
+        nodes.append(node)
+    source = find_current_reply(statuses)
+    return {
+        "health": assess_health(statuses),
+        "client_version": SOFTWARE_VERSION,
+        "leader": leader.address if leader else None,
+        "quorum": has_quorum(statuses),
+        "nodes": nodes,
+        "databases": [
+            database_as_json(each) | {"contended": _contended_as_json(each.status.contended)}
+            for each in summarize_databases(statuses)
+        ],
+        "jobs": [
+            scalar_fields(job) | {"overdue": is_overdue(job, source.clock)} for job in source.upkeep.state.jobs
+        ],
+        "notices": list_notices(statuses),
+    }
+
+
+def _contended_as_json(objects: Sequence[pb.Contended]) -> list[dict[str, Any]]:
+    return [
+        {"oid": each.oid.hex(), "class": each.class_name, "conflicts": each.conflicts, "share": each.share}
+        for each in objects
+    ]
+
+
+def database_as_json(database: DatabaseSummary) -> dict[str, Any]:
+    """Convert a database to a JSON-serializable dict. Ages are in seconds."""
+    status = database.status
+    return scalar_fields(status) | {
+        "default": database.is_default,
+        "clients": database.clients,
+        "commit_age": database.commit_age,
+        "backup_age": database.backup_age,
+        "copies": [scalar_fields(copy) for copy in status.copies],
+        "followed": scalar_fields(status.followed) if status.HasField("followed") else None,
+    }
+
+
+def hold_as_json(hold: pb.Hold) -> dict[str, Any]:
+    """Convert the locks held by a voted transaction to a JSON-serializable dict, omitting the client."""
+    names = ("seconds", "left", "user", "objects", "waiting")
+    return {"oid": hold.oid.hex(), "class": hold.class_name, **{name: getattr(hold, name) for name in names}}
