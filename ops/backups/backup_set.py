@@ -14,14 +14,16 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import reduce
+from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive, parse_point
 from raftstorage.client.backup.locations import open_subdirectory
-from raftstorage.client.backup.manifest import DATABASES, CorruptManifest, NoSuchMoment
-from raftstorage.client.backup.stores import BackupError, Store
+from raftstorage.client.backup.manifest import DATABASES, CorruptManifest, Manifest, NoSuchMoment
+from raftstorage.client.backup.stores import BackupError, Store, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.cuts import CUT, Cut, CutEntry, CutFiles
+from raftstorage.ops.backups.histories import Histories
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -59,9 +61,17 @@ def is_backup_set(store: Store) -> bool:
 
 def find_enclosing_set(store: Store) -> str | None:
     """Return the location of the backup set that has `store` as the backup of a named database, or None."""
-    location = store.name if "://" in store.name else os.path.realpath(store.name)
-    found = re.fullmatch(rf"(.+)/{DATABASES}/{DATABASE_ID.pattern}", location)
+    found = re.fullmatch(rf"(.+)/{DATABASES}/{DATABASE_ID.pattern}", _resolve_location(store))
     return found[1] if found else None
+
+
+def get_set_id(store: Store) -> str:
+    """Return the id that a named database's backup has in its set, or "" for any other backup."""
+    return _resolve_location(store).rpartition("/")[2] if find_enclosing_set(store) else ""
+
+
+def _resolve_location(store: Store) -> str:
+    return store.name if "://" in store.name else os.path.realpath(store.name)
 
 
 class BackupSet:
@@ -129,26 +139,79 @@ class BackupSet:
             found.append(Member(database_id, name or database_id or DEFAULT_DATABASE, is_dropped))
         return sorted(found, key=lambda each: (each.is_dropped, bool(each.id), each.name))
 
-    def find(self, name: str, at: str = "") -> Archive:
-        """Return the backup of the database with this name or id. An existing database precedes a dropped one.
+    def read_histories(self) -> Histories:
+        """Return the names that the databases have had, including those recorded after the latest cut."""
+        cuts = list(self.cuts.read_all(skip_corrupt=True))
+        latest = {each.id: each for each in cuts[0].databases} if cuts else {}
+        newer = dict(latest)
+        for member in self.members():
+            manifest = None if member.is_dropped else self._read_intact_manifest(member.id)
+            if manifest and manifest.name and (not cuts or _is_saved_after(manifest, cuts[0])):
+                added = CutEntry(member.id, "", manifest.last, Z64, manifest.backup)
+                newer[member.id] = latest.get(member.id, added)._replace(name=manifest.name)
+        return Histories(cuts, () if newer == latest else list(newer.values()))
 
-        Raises ValueError if there is no such database, or if the name is ambiguous. For the time `at`, see
-        `require_same_timeline`.
+    def _read_intact_manifest(self, database_id: str) -> Manifest | None:
+        try:
+            return self.archive(database_id).manifest
+        except Unavailable:
+            raise
+        except BackupError:  # this is reported when the database's own backup is used
+            return None
+
+    def find(self, name: str, at: str = "") -> Archive:
+        """Return the backup of the database with this id, or that had this name at the time `at` or last.
+
+        Every command that takes a database's name selects its backup here. Raises ValueError if the name is
+        unknown. Raises NoSuchMoment if several histories fit, or none, or if the set no longer has the history.
         """
-        if name == DEFAULT_DATABASE:
-            return self.checked_archive("")
+        requested = parse_point(at)[0] if at else None
         members = self.members()
-        named = [each for each in members if name in (each.id, each.name)]
-        named = [each for each in named if not each.is_dropped] or named
-        if not named:
-            known = ", ".join(each.name for each in members)
-            raise ValueError(f"{self.store.name} has no backup of a database {name!r}. It has: {known}")
-        if len(named) > 1:
-            ids = ", ".join(each.id for each in named)
-            raise ValueError(f"several databases in {self.store.name} were named {name!r}: give an id ({ids})")
-        if at:
-            self.require_same_timeline(named[0].id, parse_point(at)[0])
-        return self.checked_archive(named[0].id)
+        if name == DEFAULT_DATABASE:
+            database_id = ""
+        elif any(each.id == name for each in members):
+            database_id = name
+        elif (histories := self.read_histories()).list_ids(name):
+            entry = histories.select(name, requested)
+            self._require_present(entry, histories)
+            database_id = entry.id
+        else:  # only runs that did not complete can have saved it
+            named = [each.id for each in members if each.name == name]
+            if len(named) != 1:
+                known = ", ".join(f"{each.name} ({each.id})" if each.id else each.name for each in members)
+                problem = "several backups" if named else "no backup"
+                raise ValueError(f"{self.store.name} has {problem} of a database {name!r}. It has: {known}")
+            (database_id,) = named
+        if requested is not None:
+            self.require_same_timeline(database_id, requested)
+        return self.checked_archive(database_id)
+
+    def _require_present(self, entry: CutEntry, histories: Histories) -> None:
+        """Raise NoSuchMoment if the directory of a database's backup was moved away or deleted."""
+        if not self.archive(entry.id).manifest.number:
+            raise NoSuchMoment(
+                f"cannot restore the database {entry.name}: the backup that has its history for that time is "
+                f"missing from {self.location(entry.id)}. If that directory was moved away, put it back, or "
+                f"restore it on its own. {histories.describe_candidates(entry.name)}"
+            )
+
+    def find_for_target(self, cluster: Cluster, at: str) -> Archive:
+        """Return the backup from which to return an open database to the time `at`. Raises the errors of `find`.
+
+        That is the database's own backup. If the database had committed nothing by then, it may have replaced
+        another database, and its name decides. The caller must check that the database once had that state.
+        """
+        name, own = cluster.database or DEFAULT_DATABASE, self.find_database(cluster)
+        if own is None:
+            return self.find(name, at)
+        requested = parse_point(at)[0] if at else None
+        if (
+            requested
+            and not _has_committed(own, requested)
+            and self.read_histories().find_holders(name, requested)
+        ):
+            return self.find(name, at)
+        return self.find(get_set_id(own.store) or DEFAULT_DATABASE, at)
 
     def find_database(self, cluster: Cluster) -> Archive | None:
         """Return the backup of an open database, or None. Its name and id may differ from those in the set."""
@@ -160,8 +223,7 @@ class BackupSet:
     def added_since(self, cut: Cut) -> list[Member]:
         """Return the databases that are in no cut yet, because the runs that saved them did not complete."""
         added = (each for each in self.members() if not (each.is_dropped or each.id in cut.names))
-        manifests = ((each, self.archive(each.id).manifest) for each in added)
-        return [each for each, saved in manifests if max(saved.database_time, saved.complete_until) >= cut.time]
+        return [each for each in added if _is_saved_after(self.archive(each.id).manifest, cut)]
 
     def resolve(self, at: str | bytes | datetime | None, only: Sequence[str] = ()) -> list[RestorePoint]:
         """Return the state of each database at a point in time, the default database first.
@@ -173,23 +235,31 @@ class BackupSet:
         """
         latest = cut = self.require_latest_cut()
         requested = MAX_TID if at is None else self._check_not_future(latest, at)
-        for older in self.cuts.read_all():
+        cuts = list(self.cuts.read_all())
+        histories = Histories(cuts)
+        for older in cuts:
             if timestamp_tid(older.time) < requested:
-                if not only:
+                if not only and requested < timestamp_tid(cut.unchanged_since or cut.time):
                     self._warn_of_dropped(older, cut)
                 break
             if requested <= older.split_after:
                 cut = older
         if requested > cut.split_after:
             _report_split(cut, is_accepted=at is not None)
-        found = []
-        for entry in self._available_entries(cut, latest):
+        found, entries = [], self._available_entries(cut, latest, histories)
+        for entry in entries:
             if only and self.location(entry.id) not in only:
                 continue
             archive = self.checked_archive(entry.id)
-            if not archive.manifest.number:
+            if not archive.manifest.number and entry.id in latest.names:
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
+            self._require_present(entry, histories)
             self.require_same_timeline(entry.id, requested, entry)
+            holders = [] if at is None or only else histories.find_holders(entry.name, requested)
+            if any(each.id != entry.id for each in holders):
+                reason = f"another database may have been named {entry.name} at that time"
+                candidates = histories.describe_candidates(entry.name)
+                raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
             if at is not None and not parse_point(at)[1]:
                 archive.resolve_time(requested)  # refuses a time at which this database's tids were wrong
             point = self.stored_point(entry, requested)
@@ -206,7 +276,7 @@ class BackupSet:
             found.append(RestorePoint(entry.name, archive, point))
         if latest.last != Z64 and at is not None and all(each.point == Z64 for each in found):
             raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))
-        for database_id in cut.names.keys() - {each.id for each in self._available_entries(cut, latest)}:
+        for database_id in cut.names.keys() - {each.id for each in entries}:
             log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
         return found
 
@@ -256,10 +326,15 @@ class BackupSet:
             log.warning("%s: restoring that state", problem)
         return requested
 
-    def _available_entries(self, cut: Cut, latest: Cut) -> list[CutEntry]:
+    def _available_entries(self, cut: Cut, latest: Cut, histories: Histories) -> list[CutEntry]:
         """Return the entries of `cut`, except for dropped databases whose backup the operator has deleted."""
         current = {each.id: each for each in latest.databases}
-        kept = (each for each in cut.databases if each.id in current or self.archive(each.id).manifest.number)
+
+        def is_wanted(entry: CutEntry) -> bool:
+            is_there = entry.id in current or bool(self.archive(entry.id).manifest.number)
+            return is_there or any(map(is_wanted, histories.find_successors(entry)))
+
+        kept = filter(is_wanted, cut.databases)
         return [self._with_later_copy(each, current.get(each.id, each)) for each in kept]
 
     def _with_later_copy(self, entry: CutEntry, latest: CutEntry) -> CutEntry:
@@ -293,6 +368,7 @@ class BackupSet:
         """Return the points in time that `resolve` accepts without the risk of a split, up to the latest cut."""
         cuts = list(self.cuts.read_all())
         since = {each.id: each.since for cut in reversed(cuts) for each in cut.databases}
+        histories = Histories(cuts)
         stored: dict[str, Ranges] = {}
         found: Ranges = []
         firsts = [each.first for cut in cuts for each in cut.databases if each.last != Z64]
@@ -300,7 +376,7 @@ class BackupSet:
         for cut in reversed(cuts):
             end = min(cut.plausible_end, cut.split_after) if cut is cuts[0] else cut.consistent_until
             accepted = []
-            for entry in self._available_entries(cut, cuts[0]):
+            for entry in self._available_entries(cut, cuts[0], histories):
                 if entry.id not in stored:
                     stored[entry.id] = _stored_ranges(self.archive(entry.id))
                 backup = self.archive(entry.id).manifest.backup
@@ -308,6 +384,8 @@ class BackupSet:
                 accepted += [_accepted_ranges(entry, stored[entry.id]), same_timeline]
             found += reduce(_intersect, accepted, [(begin, end)])
             begin = max(begin, next_tid(end))
+        for low, high in histories.list_ambiguous_ranges():
+            found = _intersect(found, [(Z64, previous_tid(low)), (next_tid(high), MAX_TID)])
         return _merge(found) if firsts else []
 
     def _describe_gap(self, point: bytes, reason: str) -> str:
@@ -349,6 +427,19 @@ def protect_intact_points(last_intact_points: Iterable[bytes]) -> bytes:
     A database with nothing left to restore has no such point.
     """
     return min((tid for tid in last_intact_points if tid != Z64), default=MAX_TID)
+
+
+def _is_saved_after(manifest: Manifest, cut: Cut) -> bool:
+    return max(manifest.database_time, manifest.complete_until) >= cut.time
+
+
+def _has_committed(archive: Archive, point: bytes) -> bool:
+    """Return whether a backup's database had committed a transaction by `point`. Copied ones do not count."""
+    epochs = archive.manifest.recorded.epochs
+    copied = [later.tid for each, later in pairwise(epochs) if each.is_restored]
+    if epochs and epochs[-1].is_restored:
+        return False
+    return archive.last_transaction(archive.latest_state(point)) > max(copied, default=Z64)
 
 
 def _report_split(cut: Cut, *, is_accepted: bool) -> None:

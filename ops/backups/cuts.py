@@ -31,7 +31,7 @@ from raftstorage.client.backup.manifest import (
 )
 from raftstorage.client.backup.stores import File, Missing, Store
 from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, MIN_RETAINED_MANIFESTS, delete_files
-from raftstorage.proto.tids import MAX_TID, Z64, timestamp_tid
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
 
 #: Limits the requests of one cleanup, because each cut is read before it is deleted.
 MAX_DELETED_CUTS = 1000
@@ -52,6 +52,8 @@ class CutEntry(NamedTuple):
             out of the backup.
         since: If the backup was started again, the time, as a tid, until which the database may have had a history
             that only the earlier backup has. Otherwise Z64.
+        origin: `Manifest.origin`, which all sites of the database share. Empty if an older release wrote the cut.
+        promoted: `Manifest.promoted`.
     """
 
     id: str
@@ -61,6 +63,12 @@ class CutEntry(NamedTuple):
     backup: str = ""
     is_partial: bool = False
     since: bytes = Z64
+    origin: str = ""
+    promoted: int = 0
+
+    def is_successor_of(self, earlier: CutEntry) -> bool:
+        """Return whether both entries are of one database, whose id can differ between its sites."""
+        return self.id == earlier.id or (bool(self.origin) and self.origin == earlier.origin)
 
     def is_in_backup(self, backup: str) -> bool:
         """Return whether the entry describes the backup with this id, as far as the cut records that."""
@@ -79,6 +87,8 @@ class Cut:
         number: The number of the cut's file, or 0 before it is published.
         previous: The number of the latest earlier cut with other `members`, or 0 if there is none. None if an
             older release wrote this cut.
+        unchanged_since: The `time` of the first cut since which the `members` have not changed. 0 if an older
+            release wrote this cut.
     """
 
     time: float
@@ -86,6 +96,7 @@ class Cut:
     split_after: bytes = MAX_TID
     number: int = 0
     previous: int | None = None
+    unchanged_since: float = 0.0
 
     @property
     def consistent_until(self) -> bytes:
@@ -170,10 +181,13 @@ class CutFiles:
                 each.get("backup", ""),
                 each.get("is_partial", False),
                 bytes.fromhex(each.get("since", Z64.hex())),
+                each.get("origin", ""),
+                each.get("promoted", 0),
             )
             for each in fields["databases"]
         ]
-        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number, fields.get("previous"))
+        links = fields.get("previous"), fields.get("unchanged_since", 0.0)
+        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number, *links)
 
     def publish(self, cut: Cut) -> Cut:
         """Make `cut` the latest cut, unless a concurrent run has published a later one. Returns the latest cut."""
@@ -182,7 +196,8 @@ class CutFiles:
             latest = next(self.read_all(skip_corrupt=True), None)
             if latest and _is_ahead(latest, cut):
                 return latest
-            new = replace(_link(latest, cut) if latest else replace(cut, previous=0), number=number)
+            linked = _link(latest, cut) if latest else replace(cut, previous=0, unchanged_since=cut.time)
+            new = replace(linked, number=number)
             if try_create(self._store, _cut_name(number), _encode(new)):
                 return new
 
@@ -211,14 +226,23 @@ class CutFiles:
 def _link(latest: Cut, cut: Cut) -> Cut:
     """Return `cut` with the fields that follow from its predecessor `latest`."""
     earlier, entries = {each.id: each for each in latest.databases}, []
+    # After a forced failover, a backup that is started again is in the directory of the new site's id.
+    removed = [earlier[database_id] for database_id in earlier.keys() - cut.names.keys()]
     for entry in cut.databases:
-        old = earlier.get(entry.id, entry)
+        old = earlier.get(entry.id) or next(filter(entry.is_successor_of, removed), entry)
         since = old.since
         if old.last != Z64 and not old.is_in_backup(entry.backup):
             since = entry.last if entry.last > latest.end else max(timestamp_tid(cut.time), latest.end)
+            if entry.promoted > old.promoted:  # `entry.last` may have been replicated before the failover
+                since = max(timestamp_tid(entry.promoted / 1000), next_tid(latest.end))
         entries.append(entry._replace(since=since))
-    is_same = latest.previous is not None and latest.members == cut.members
-    return replace(cut, databases=entries, previous=latest.previous if is_same else latest.number)
+    has_same_members = latest.members == cut.members
+    return replace(
+        cut,
+        databases=entries,
+        previous=latest.previous if has_same_members and latest.previous is not None else latest.number,
+        unchanged_since=min(latest.unchanged_since or latest.time, cut.time) if has_same_members else cut.time,
+    )
 
 
 def _encode(cut: Cut) -> bytes:
@@ -227,7 +251,8 @@ def _encode(cut: Cut) -> bytes:
         for each in cut.databases
     ]
     fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
-    return encode_checksummed(fields | {"number": cut.number, "previous": cut.previous})
+    links = {"number": cut.number, "previous": cut.previous, "unchanged_since": cut.unchanged_since}
+    return encode_checksummed(fields | links)
 
 
 def _is_ahead(published: Cut, cut: Cut) -> bool:

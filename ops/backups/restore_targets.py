@@ -11,6 +11,7 @@ from pathlib import Path
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
@@ -25,51 +26,67 @@ from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX
+from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_size
 
 #: How long the temporary node may take to flush its data when it stops.
 STOP_TIMEOUT_SECONDS = 600.0
 
 
-def select_one(location: str, name: str, at: str) -> RestorePoint:
-    """Return the state of the database `name`, or without a name of the database at `location` itself."""
+def select_one(location: str, name: str, at: str, *, allow_empty: bool = False) -> RestorePoint:
+    """Return the state of the database `name`, or without a name of the database at `location` itself.
+
+    Raises NoSuchMoment if that state has no transaction, unless `allow_empty` is set.
+    """
     store = open_store(location)
     if name:
         open_archive(location)
-        location = BackupSet(store).find(name, at).store.name
+        backups = BackupSet(store)
+        location = backups.find(name, at).store.name
+        if not at and len((histories := backups.read_histories()).list_ids(name)) > 1:
+            candidates = histories.describe_candidates(name)
+            echo(f"warning: selected the latest of several databases named {name}. {candidates}", err=True)
     elif is_backup_set(store):
-        BackupSet(store).checked_archive("")
+        BackupSet(store).find(DEFAULT_DATABASE, at)
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
     archive = open_archive(location)
-    return RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None))
+    source = RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None))
+    if not allow_empty:
+        _require_data([source], location)
+    return source
 
 
-def find_backup(location: str, target: Cluster) -> Archive:
-    """Return the backup at `location`, or in a backup set the one of `target`. The caller must check its ancestry.
+def _require_data(sources: Sequence[RestorePoint], location: str) -> None:
+    """Raise NoSuchMoment if a restore would have no transaction, which is rarely what the operator means."""
+    if all(each.point == Z64 for each in sources):
+        raise NoSuchMoment(
+            f"nothing was restored: the selected state in {location} is empty. Check the name and the time with "
+            "`raftstorage backup list`, or pass --allow-empty to create an empty database"
+        )
 
-    A database that was restored from the set has a new timeline id, and is found by its name.
-    """
+
+def find_backup(location: str, target: Cluster, at: str) -> Archive:
+    """Return the backup at `location`, or in a backup set the one that `BackupSet.find_for_target` selects."""
     store = open_store(location)
     if not is_backup_set(store):
         return open_archive(location)
-    backups = BackupSet(store)
     try:
-        return backups.find_database(target) or backups.find(target.database or DEFAULT_DATABASE)
+        return BackupSet(store).find_for_target(target, at)
     except ValueError as error:
         raise BackupError(
-            f"cannot choose the backup of {target.location}: {error}. Give the location of one database's backup, "
-            "as `raftstorage backup list` prints it"
+            f"cannot choose the backup of {target.location}: {error}\nYou can also give the location of one "
+            "database's backup, as `raftstorage backup list` prints it"
         ) from None
 
 
-def select_all(location: str, at: str) -> list[RestorePoint]:
+def select_all(location: str, at: str, *, allow_empty: bool = False) -> list[RestorePoint]:
     """Return a consistent state of all databases, and warn of the transactions that this state leaves out.
 
-    A backup made without --all has only the default database.
+    A backup made without --all has only the default database. `allow_empty` is as for `select_one`.
     """
     store = open_store(location)
     if not is_backup_set(store):
-        return [select_one(location, "", at)]
+        return [select_one(location, "", at, allow_empty=allow_empty)]
     backups = BackupSet(store)
     sources = backups.resolve(at or None)
     try:
@@ -79,6 +96,8 @@ def select_all(location: str, at: str) -> list[RestorePoint]:
         omissions = []
     for omission in omissions:
         echo(f"warning: {omission}", err=True)
+    if not allow_empty:
+        _require_data(sources, location)
     return sources
 
 

@@ -27,7 +27,7 @@ class RevertSource:
     """
 
     def __init__(self, location: str, at: str, storage: ClientStorage, *, force: bool) -> None:
-        archive = find_backup(location, storage.cluster)
+        archive = find_backup(location, storage.cluster, at)
         self.backup = BackupStorage(archive.store.name, at=at)
         self._refusal = f"cannot revert from {archive.store.name}"
         self._storage = storage

@@ -324,7 +324,16 @@ class BackupSetJob(ExitStack):
                 if not isinstance(database.error, FilesLost):
                     database.error = _SegmentUnreadable(f"cannot read the start of its backup: {error}")
         is_partial = tid < status.last_tid or bool(status.filled_to)
-        return CutEntry(directory, status.name, tid, first, manifest.backup, is_partial)
+        return CutEntry(
+            directory,
+            status.name,
+            tid,
+            first,
+            manifest.backup,
+            is_partial,
+            origin=manifest.origin,
+            promoted=manifest.promoted,
+        )
 
     def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
         """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""

@@ -9,9 +9,11 @@ from datetime import UTC, datetime
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.segment import TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
+from raftstorage.ops.backups.backup_set import get_set_id
 from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.restore import run_test_restore
@@ -20,7 +22,10 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes, track_count
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.tids import Z64, format_tid_time
-from raftstorage.proto.util.text import format_count, format_size
+from raftstorage.proto.util.text import format_count, format_size, sanitize_text
+
+#: The text output shortens a transaction's description to this length.
+MAX_DESCRIPTION_CHARS = 200
 
 
 def open_archive(location: str, exit_code: int = 2) -> Archive:
@@ -52,6 +57,24 @@ def describe_progress(done: Progress) -> Outcome:
 
 def format_point_in_time(last: bytes) -> str:
     return "as of before the first commit" if last == Z64 else f"as of {format_tid_time(last)}"
+
+
+def describe_restored(archive: Archive, point: bytes) -> Outcome:
+    """Describe which database a restore to `point` has, and its last transaction."""
+
+    def read_header() -> TransactionHeader | None:
+        last = archive.last_transaction(point)
+        parts = (part for part in archive.manifest.restore_chain(point) if part.after < last <= part.last)
+        return next(filter(None, (archive.segment(part).find_header(last) for part in parts)), None)
+
+    database_id = get_set_id(archive.store) or archive.manifest.origin or archive.manifest.history
+    header = archive.read_despite_merges(point, read_header)
+    description = header.description.decode(errors="replace") if header else ""
+    fields = {"id": database_id, "time": header and format_tid_time(header.tid), "description": description}
+    if header is None:
+        return Outcome(fields, f"id {database_id}, no transactions")
+    shown = sanitize_text(description, MAX_DESCRIPTION_CHARS) or "(no description)"
+    return Outcome(fields, f"id {database_id}, last transaction {header.tid.hex()} at {fields['time']}: {shown}")
 
 
 def list_points(archive: Archive, *, as_json: bool) -> Outcome:
@@ -106,6 +129,7 @@ def try_restore(location: str, from_: str, wait_timeout: float) -> Iterator[Outc
         archive = open_archive(location, 1)
         with track_restore(archive, archive.manifest.last) as on_progress:
             found = run_test_restore(archive, on_progress)
+        restored = describe_restored(archive, archive.latest_state(found.last))
         if count := verify.check_references(archive, from_, wait_timeout):
             missing = format_count(count, "missing object")
             echo(f"warning: the database itself refers to {missing}. See `raftstorage backup verify`", err=True)
@@ -118,10 +142,10 @@ def try_restore(location: str, from_: str, wait_timeout: float) -> Iterator[Outc
                 echo(f"could not report the result to the database: {report_error}", err=True)
         raise
     yield Outcome(
-        found._asdict() | {"last": found.last.hex(), "seconds": round(found.seconds, 3)},
+        found._asdict() | {"last": found.last.hex(), "seconds": round(found.seconds, 3)} | restored.fields,
         f"restored in {found.seconds:.1f} s, {format_point_in_time(found.last)}: "
         f"{format_count(found.objects, 'object')} in {format_count(found.transactions, 'transaction')}, "
-        f"{format_size(found.bytes)}",
+        f"{format_size(found.bytes)}\n{restored.text}",
     )
     if from_:
         record_test_restore(store, from_, wait_timeout, found.seconds)

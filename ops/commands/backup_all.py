@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any
 
@@ -12,9 +13,10 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
-from raftstorage.ops.admin.databases import Outcome, list_names, require_whole_cluster
+from raftstorage.ops.admin.databases import Outcome, require_whole_cluster
 from raftstorage.ops.backups import single
 from raftstorage.ops.backups.backup_set import BackupSet, Member, is_backup_set, protect_intact_points
 from raftstorage.ops.backups.cuts import Cut
@@ -22,11 +24,13 @@ from raftstorage.ops.backups.job import RETRY_SECONDS
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.repair import FileCheck
 from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
+from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_count
 from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error, report_pass
 from raftstorage.proto.addresses import join_database
+from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time
 
 
@@ -219,11 +223,15 @@ def try_restore(location: str, addresses: str, wait_timeout: float) -> Outcome:
     backups = open_set(location)
     if backups is None:
         raise CommandError(f"{location}: there is no backup of all databases. Run `raftstorage backup --all`")
-    names = list_names(addresses, wait_timeout) if addresses else []
+    statuses: Sequence[DatabaseStatus] = ()
+    with suppress(CatalogRefused):  # older nodes have one database
+        statuses = Catalog(addresses, timeout=wait_timeout).list().databases if addresses else ()
+    # Another database may have a member's name by now. Subscriptions show which database a directory saves.
+    names = {find_directory(copy.name): each.name for each in statuses for copy in each.copies}
+    names |= {each.id: each.name for each in statuses} | {"": ""}
 
     def try_member(member: Member) -> Outcome:
-        exists = addresses and (not member.id or member.name in names)
-        report_to = join_database(addresses, member.name if member.id else "") if exists else ""
+        report_to = join_database(addresses, names[member.id]) if addresses and member.id in names else ""
         with single.try_restore(backups.location(member.id), report_to, wait_timeout) as outcome:
             return outcome
 

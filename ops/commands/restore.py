@@ -21,12 +21,13 @@ from raftstorage.ops.backups.restore_targets import (
     select_all,
     select_one,
 )
-from raftstorage.ops.backups.single import format_point_in_time
+from raftstorage.ops.backups.single import describe_restored, format_point_in_time
 from raftstorage.ops.commands.restore_in_place import run_in_place
 from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 
 
@@ -48,7 +49,11 @@ def restore(
         ),
     ] = "",
     storage: Annotated[
-        str, typer.Option(metavar="NAME", help="Restore the database with this name or id from a backup --all.")
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="From a backup --all, restore the database with this id, or with this name at that time.",
+        ),
     ] = "",
     all_: Annotated[
         bool, typer.Option("--all", help="Restore every database, to one point in time, under its own name.")
@@ -69,6 +74,9 @@ def restore(
             help="Restore every database into a new cluster whose nodes have --await-restore, and then let "
             "clients in. Does nothing if that cluster has been restored.",
         ),
+    ] = False,
+    allow_empty: Annotated[
+        bool, typer.Option("--allow-empty", help="Restore even if the selected state has no transaction.")
     ] = False,
 ) -> None:
     """Restore a database from a backup, optionally to a point in time.
@@ -118,7 +126,10 @@ def restore(
         print_result("the cluster has already been restored; nothing was changed", {"skipped": True}, as_json)
         return
     begun = time.monotonic()
-    sources = select_all(place, at) if all_ else [select_one(place, storage, at)]
+    if all_:
+        sources = select_all(place, at, allow_empty=allow_empty)
+    else:
+        sources = [select_one(place, storage, at, allow_empty=allow_empty)]
     if not all_ and has_backup_mark(sources[0].archive):
         echo(
             "warning: other databases may refer to objects in this database. The restored copy lacks objects that "
@@ -136,10 +147,14 @@ def restore(
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"
     if directory is not None:
         text += f": raftstorage serve --dir {shlex.quote(str(directory))}"
+    restored = {each.name: describe_restored(each.archive, each.point) for each in sources}
     if all_:
-        fields["databases"] = {name: {"last": tid.hex()} for name, tid in tids.items()}
-        text = "\n".join([*(f"database {name}: {format_point_in_time(tid)}" for name, tid in tids.items()), text])
-    print_result(text, fields, as_json)
+        fields["databases"] = {name: {"last": tid.hex()} | restored[name].fields for name, tid in tids.items()}
+        lines = [f"database {name}: {each.text}" for name, each in restored.items()]
+    else:
+        fields |= restored[DEFAULT_DATABASE].fields
+        lines = [f"database {restored[DEFAULT_DATABASE].text}"]
+    print_result("\n".join([*lines, text]), fields, as_json)
 
 
 def begin_initial_restore(catalog: Catalog) -> bool:

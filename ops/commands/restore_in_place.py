@@ -13,6 +13,7 @@ from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backu
 from raftstorage.ops.backups.in_place import require_operator, restore_in_place
 from raftstorage.ops.backups.in_place_plan import RestorePlan
 from raftstorage.ops.backups.restore_targets import find_backup, select_one
+from raftstorage.ops.backups.single import describe_restored
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.inspection.joint import describe_split_commits, latest_tids
 from raftstorage.ops.output.errors import CommandError
@@ -92,7 +93,7 @@ def _select(location: str, targets: Sequence[Cluster], at: str) -> list[RestoreP
     store = open_store(location)
     if len(targets) > 1 and not is_backup_set(store):
         raise CommandError(f"cannot restore several databases from {location}: it was not made with backup --all")
-    archives = [find_backup(location, each) for each in targets]
+    archives = [find_backup(location, each, at) for each in targets]
     if len(targets) == 1:
         return [RestorePoint(_name(targets[0]), archives[0], archives[0].resolve_point(at or None))]
     locations = [each.store.name for each in archives]
@@ -108,6 +109,7 @@ def _select(location: str, targets: Sequence[Cluster], at: str) -> list[RestoreP
 
 def _describe(plan: RestorePlan) -> Iterator[str]:
     yield f"{plan.target.location}, compared with {format_tid_time(plan.saved_tid)} ({plan.saved_tid.hex()}):"
+    yield f"  backup: {describe_restored(plan.source.archive, plan.source.point).text}"
     blobs = f", with {format_count(plan.blobs, 'blob')} ({format_size(plan.blob_bytes)})" if plan.blobs else ""
     yield f"  {format_count(plan.objects, 'object')} to restore ({format_size(plan.record_bytes)}){blobs}"
     for name, count in plan.classes.most_common(MAX_LISTED_CLASSES):
@@ -128,7 +130,7 @@ def _find_warnings(plans: Sequence[RestorePlan]) -> Iterator[str]:
 
 
 def _as_json(plan: RestorePlan) -> dict[str, Any]:
-    return {
+    return describe_restored(plan.source.archive, plan.source.point).fields | {
         "last": plan.saved_tid.hex(),
         "objects": plan.objects,
         "bytes": plan.record_bytes,

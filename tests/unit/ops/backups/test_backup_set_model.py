@@ -95,6 +95,14 @@ class Model(ExitStack):
             for label, name in names.items()
         }
 
+    def is_ambiguous(self, at):
+        """Return whether a name has passed to another database between the runs before and after a time."""
+        before = [names for run_at, names in self.runs if run_at < at][-1:]
+        after = next(names for run_at, names in self.runs if run_at >= at)
+        return any(
+            name in old.values() and old.get(label) != name for old in before for label, name in after.items()
+        )
+
     def read(self, at):
         """Read the ledgers that a restore would get, directly from the backup."""
         found = {}
@@ -144,7 +152,11 @@ def test_every_accepted_time_matches_the_oracle_and_retained_times_are_accepted(
         monday = (clock.now // DAY - (clock.now // DAY + 3) % 7) * DAY
         retained = [monday - 1, monday - 7 * DAY - 1, *(clock.now - rng.uniform(1, 2.9 * DAY) for _ in range(4))]
         for at in [*(timestamp_tid(each) for each in retained if each > begin + 60), model.transfers[-1][0]]:
-            assert model.read(at) == model.expect(at)
+            if model.is_ambiguous(at):
+                with pytest.raises(NoSuchMoment, match="another database may have been named"):
+                    model.read(at)
+            else:
+                assert model.read(at) == model.expect(at)
         times = [timestamp_tid(rng.uniform(begin + 60, clock.now - 1)) for _ in range(steps)]
         ranges = model.open_set().common_ranges()
         for at in [first, *times, *(tid for tid, _, _ in rng.sample(model.transfers, steps // 2))]:
