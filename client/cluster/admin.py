@@ -196,12 +196,19 @@ def report_missing(cluster: Cluster, name: str) -> None:
         _send_subscribe(cluster, pb.Subscribe(name=name, missing=True))
 
 
-def copy_subscriptions(old_primary: Cluster, new_primary: Cluster) -> None:
-    """Register the old primary's backups with the new primary after a switchover, so that packs wait for them."""
-    known = {each.name for each in list_subscriptions(new_primary)}
+def move_subscriptions(old_primary: Cluster, new_primary: Cluster | None) -> None:
+    """Move the old primary's backups to the new primary, whose packs then wait for them.
+
+    The old primary would otherwise report them as overdue. A backup that still reads from the old primary
+    subscribes there again in its next run. `new_primary` is None if its nodes are not known.
+    """
+    known = {each.name for each in list_subscriptions(new_primary)} if new_primary else set()
     for each in list_subscriptions(old_primary):
-        if each.name not in known and not each.missing and not each.name.startswith(SITE_SUBSCRIBER_PREFIX):
+        if each.name.startswith(SITE_SUBSCRIBER_PREFIX) or (each.missing and each.name not in known):
+            continue
+        if new_primary and each.name not in known:
             subscribe(new_primary, each.name, each.tid, each.interval)
+        unsubscribe(old_primary, each.name)
 
 
 def unsubscribe(cluster: Cluster, name: str) -> None:

@@ -32,7 +32,7 @@ from raftstorage.ops.backups.job import (
     start_backup_job,
 )
 from raftstorage.ops.backups.prune import Retention
-from raftstorage.ops.backups.source_site import SourceFenced, require_same_database
+from raftstorage.ops.backups.source_site import SourceFenced, require_adopted, require_same_database
 from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.backups.writer import Progress, claim_location
 from raftstorage.ops.connect.ancestry import is_backup_of
@@ -191,6 +191,7 @@ class BackupSetJob(ExitStack):
                 root.require_usable_location()
                 claim_location(root, cluster)
             require_same_database(root, cluster)
+            require_adopted(root, cluster)
         return clock, statuses
 
     def _require_no_missing_backup(self, statuses: Sequence[DatabaseStatus]) -> None:

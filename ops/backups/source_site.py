@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from functools import partial
 from typing import NamedTuple
 
@@ -101,7 +102,39 @@ def require_same_database(archive: Archive, cluster: Cluster) -> None:
         raise BackupError(f"{archive.store.name} contains a backup of another database: use an empty location")
 
 
+def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
+    """Return whether the cluster was recovered, and nothing shows that it has replaced the backup's source.
+
+    A test copy and the survivor of a lost majority are recovered in the same way. Only the operator knows whether
+    the original cluster still runs. A secondary site is exempt, because it commits nothing of its own.
+    """
+    site = cluster.site
+    if not (site.leader.past and site.accepts_writes) or manifest.history in ("", cluster.history):
+        return False
+    # Unless an earlier timeline of this cluster wrote the backup, another site did.
+    is_known = manifest.origin == cluster.history or primary_promoted_at(cluster) > manifest.promoted
+    return manifest.history in site.leader.past or not is_known
+
+
+def require_adopted(archive: Archive, cluster: Cluster) -> None:
+    """Raise BackupError if a recovered cluster would continue a backup without the operator's confirmation."""
+    if needs_adoption(archive.manifest, cluster):
+        raise BackupError(
+            f"cannot continue the backup in {archive.store.name}: this cluster was recovered or copied from the "
+            "one that is backed up there, which may still be running. Back a test copy up to another location. "
+            "If this cluster replaces the original, run `raftstorage backup adopt "
+            f"{shlex.quote(archive.store.name)} --from ADDRESSES` once"
+        )
+
+
 def check_history(archive: Archive, cluster: Cluster, position: Position) -> Position:
+    """Check that the cluster at `position` may continue the backup. See `check_ancestry` and `require_adopted`."""
+    proven = check_ancestry(archive, cluster, position)
+    require_adopted(archive, cluster)
+    return proven
+
+
+def check_ancestry(archive: Archive, cluster: Cluster, position: Position) -> Position:
     """Check that the backup is an earlier state of the cluster at `position`. Any site of the database qualifies.
 
     Returns:

@@ -16,6 +16,7 @@ from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
 from raftstorage.ops.backups import prune as prune_module
 from raftstorage.ops.backups import single
+from raftstorage.ops.backups.adoption import adopt_backups
 from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
 from raftstorage.ops.backups.job import FilesLost, open_backup_job
 from raftstorage.ops.backups.prune import parse_retention
@@ -24,7 +25,7 @@ from raftstorage.ops.commands import backup_all
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes, track_count
-from raftstorage.ops.output.terminal import cli_command, echo, print_result
+from raftstorage.ops.output.terminal import cli_command, echo, print_result, prompt
 from typer.core import TyperGroup
 
 
@@ -248,6 +249,33 @@ def prune(
         with track_count("pruning", "segments") as update:
             prune_module.prune(archive, rules, on_progress=update)
         list_(place, as_json)
+
+
+@backup_app.command()
+@cli_command
+@with_key_file
+def adopt(
+    place: BackupLocation,
+    from_: Annotated[str, database_option("--from", role="The recovered database")] = DEFAULT_ADDRESSES,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    as_json: JsonOption = False,
+    wait_timeout: ClusterTimeout = 30.0,
+) -> None:
+    """Let a recovered cluster continue the backup of the cluster that it replaces.
+
+    This deletes nothing. Once the recovered cluster has saved a transaction of its own, the original cluster can
+    no longer continue the backup, so never adopt a backup for a test copy.
+    """
+    check_addresses(from_)
+    if not yes and adopt_backups(place, from_, wait_timeout, dry_run=True)[0]:
+        question = f"Is the cluster that was backed up to {place} gone for good? Type yes to adopt the backup: "
+        if prompt(question).lower() not in ("y", "yes"):
+            raise CommandError("nothing was changed")
+    adopted, problems = adopt_backups(place, from_, wait_timeout, dry_run=False)
+    lines = [*(f"adopted {each}" for each in adopted), *problems] or [f"this cluster can already continue {place}"]
+    _print_outcome(
+        Outcome({"adopted": adopted, "problems": problems}, "\n".join(lines), int(bool(problems))), as_json
+    )
 
 
 @backup_app.command()

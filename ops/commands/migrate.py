@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 from raftstorage.client import StepFailed, Steps, StepState, step_states
 from raftstorage.client import migrate as run
+from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.migrations.steps import load_steps
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
@@ -61,6 +62,8 @@ def migrate(
             states = step_states(db, steps)
             _print_states(states, as_json)
             raise typer.Exit(any(state.done is None for state in states))
+        if not dry_run and (cluster := getattr(db.storage, "cluster", None)):
+            require_not_filling(cluster, "migrate")
         try:
             with _MigrationProgress(quiet=as_json, dry_run=dry_run) as bar:
                 states = run(db, steps, to=to, dry_run=dry_run, fake=fake, progress=bar.on_progress)

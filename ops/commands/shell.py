@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import transaction
 import typer
+from raftstorage.client.cluster.filling import read_fill_state
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, timeout_option
@@ -49,6 +50,16 @@ def shell(
     with open_objects(addresses, wait_timeout, read_only=read_only) as db:
         if new_directory:
             echo(f"created an empty database in {new_directory.absolute()}", err=True)
+        if (
+            not read_only
+            and (cluster := getattr(db.storage, "cluster", None))
+            and read_fill_state(cluster).is_filling
+        ):
+            echo(
+                "warning: an import or restore into this database has not finished. Objects may be missing, and "
+                "the copy cannot continue after a commit",
+                err=True,
+            )
         with db.connect() as connection:
             names = {"root": connection.root, "connection": connection, "db": db, "transaction": transaction}
             try:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +15,7 @@ from raftstorage.ops.output.errors import require_zodb
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.addresses import CLUSTER_SCHEME, is_embedded, join_database, parse_location, split_database
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
+from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.tls import client_access
 
 if TYPE_CHECKING:
@@ -77,24 +78,60 @@ def open_client(
 
 @contextmanager
 def open_objects(database: str, wait_timeout: float, *, read_only: bool = False) -> Iterator[Database]:
-    """Open an object database. `database` is a list of addresses, or any URI that `raftstorage.client.open`
-    accepts.
+    """Open an object database without changing it. `database` is a list of addresses, or any URI that
+    `raftstorage.client.open` accepts.
+
+    An empty database appears to have an empty root, which is stored by the first commit that changes it. A stored
+    root would keep imports, restores and replicators out of the database.
     """
     from raftstorage.client import open as open_database
+    from raftstorage.client.objects.opening import open_storage
     from raftstorage.ops.connect.clusters import open_or_connect
 
-    is_backup_uri = database.startswith("backup:")
-    if is_backup_uri or "://" in database:
-        if read_only and not is_backup_uri:  # a backup is always read-only
+    def open_unchanged(location: str, **options: Any) -> Database:
+        if not read_only:
+            with ExitStack() as stack:
+                storage = stack.enter_context(closing(open_storage(location, options)))
+                if storage.lastTransaction() == Z64:
+                    _imply_root(storage)
+                    db = open_database(storage)
+                    stack.pop_all()
+                    return db
+        return open_database(location, **options)  # unlike a storage, a location can be reopened after a fork
+
+    if database.startswith("backup:"):  # a backup is always read-only
+        with open_database(database) as db:
+            yield db
+    elif "://" in database:
+        if read_only:
             database += f"{'&' if '?' in database else '?'}read_only=1"
-        with open_database(database) if is_backup_uri else open_database(database, warm_start=False) as db:
+        with open_unchanged(database, warm_start=False) as db:
             yield db
-        return
-    with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
-        options: dict[str, Any] = {"read_only": read_only, "wait_timeout": wait_timeout, "blob_dir": blobs}
-        opener = partial(open_database, consistency="linearizable", warm_start=False, **options)
-        with open_or_connect(database, opener) as db:
-            yield db
+    else:
+        with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:
+            options: dict[str, Any] = {"read_only": read_only, "wait_timeout": wait_timeout, "blob_dir": blobs}
+            opener = partial(open_unchanged, consistency="linearizable", warm_start=False, **options)
+            with open_or_connect(database, opener) as db:
+                yield db
+
+
+def _imply_root(storage: Any) -> None:
+    """Make `storage` load an empty root, with the serial of a new object, for as long as no root is stored."""
+    from raftstorage.client import open as open_database
+    from raftstorage.client.zodb import POSException
+
+    with open_database("memory:") as empty:
+        record, load_before = empty.storage.load(Z64)[0], storage.loadBefore
+
+    def load_with_root(oid: bytes, tid: bytes) -> Any:
+        try:
+            return load_before(oid, tid)
+        except POSException.POSKeyError:
+            if oid != Z64:
+                raise
+            return record, Z64, None
+
+    storage.loadBefore = load_with_root
 
 
 def normalize_site(site: str) -> str:

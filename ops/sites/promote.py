@@ -8,8 +8,8 @@ from contextlib import suppress
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import (
     SiteRoleRefused,
-    copy_subscriptions,
     get_site_role,
+    move_subscriptions,
     set_site_role,
     unsubscribe,
 )
@@ -100,7 +100,7 @@ class Switchover:
         promotion = pb.Open(takeover=self._takeover, told=True, oids=self._next_oid)
         self._replicator.send_update(pb.Stand(open=promotion))
         with suppress(ClusterError):  # the promotion is complete even if this fails
-            copy_subscriptions(self._site, self._target)
+            move_subscriptions(self._site, self._target)
         # Unsubscribe the new primary. Otherwise, if the old primary is promoted again, its packs would wait for
         # that subscription.
         with suppress(ClusterError):

@@ -11,7 +11,13 @@ from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 
 from raftstorage.client.cluster import Cluster, gc_marker
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions, set_site_role
+from raftstorage.client.cluster.admin import (
+    SiteRoleRefused,
+    get_site_role,
+    list_subscriptions,
+    move_subscriptions,
+    set_site_role,
+)
 from raftstorage.client.cluster.filling import begin_filling, end_filling
 from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import ClusterError
@@ -27,7 +33,7 @@ from raftstorage.ops.sites.fencing import (
     is_fenced_for,
     require_switchover_source,
 )
-from raftstorage.ops.sites.sources import ClusterSource, Source, TransactionBatch
+from raftstorage.ops.sites.sources import UNFINISHED_COPY, ClusterSource, Source, TransactionBatch
 from raftstorage.proto import EPOCHS_LEVEL, LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
@@ -156,6 +162,9 @@ class Replicator:
             copy = read_position(target)  # the previous source may have delivered more until the switch
             last = copy.last_tid
             site.check(before, copy, self._address)
+        if before.stopped:  # a forced failover or an interrupted switchover has left the subscriptions here
+            with suppress(ClusterError):
+                move_subscriptions(target, site.cluster if isinstance(site, ClusterSource) else None)
         self._role = role
         self._last, self._packs, self._whole_from = last, role.packs, role.whole_from
         # the source's packs wait for the target from now on
@@ -201,8 +210,9 @@ class Replicator:
         if should_report and self._source.keeps_garbage():
             gc_marker.store_mark(self._target)
         is_filling, point = self.is_source_filling, self._source.filled_to or position.last_tid
-        if is_filling and (point > self._last or not self._source.outlives_site):  # do not undo an `end-copy`
+        if is_filling and (point > self._last or not self._has_inherited_copy()):
             begin_filling(self._target, self._role.following)
+            should_report |= self._source.outlives_site  # the report records that the state was inherited
         found = takewhile(  # a later transaction would be beyond the position that the target has
             lambda each: not isinstance(each, TransactionRecord) or each.tid <= point,
             self._source.events(self._last, self._packs, max(point, self._last)),
@@ -244,6 +254,10 @@ class Replicator:
             copy_periods(self._source.read_periods(), self._target, self._last)
             self._report_progress(complete)
         return self._last
+
+    def _has_inherited_copy(self) -> bool:
+        """Return whether the target has recorded its source's unfinished copy, and must be able to `end-copy`."""
+        return self._source.outlives_site and get_site_role(self._target).trouble == UNFINISHED_COPY
 
     @property
     def is_source_filling(self) -> bool:

@@ -49,6 +49,10 @@ TEST_RESTORE_REPORT_SECONDS = 86_400.0
 #: Upper limit when counting the transactions that have not been replicated yet.
 MAX_TRACKED_LAG_TRANSACTIONS = 1_000_000
 
+#: The problem that a backup reports while its database is being filled. The secondary site stores this text, which
+#: shows later replicators that the site has inherited the state.
+UNFINISHED_COPY = "an import or restore into the database had not finished when it was last backed up"
+
 _DIVERGED = (
     "Replicate into an empty cluster instead, and keep this cluster until you have recovered the data that "
     "exists only here"
@@ -447,6 +451,9 @@ class BackupSource(Source):
 
     def report_progress(self, name: str, last: bytes, *, is_caught_up: bool) -> None:
         """Do nothing: a backup's retention does not depend on its readers."""
+
+    def describe_problem(self) -> str:
+        return UNFINISHED_COPY if self.filled_to else ""
 
 
 def open_backup_source(site: str) -> BackupSource:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.embedded.local_node import LocalNode
+from raftstorage.client.cluster.filling import require_not_filling
 from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly, unknown_outcome
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
@@ -179,6 +180,10 @@ class ActiveTransaction:
             raise POSException.ConflictError(oid=oid, serials=(serial, base))
         if isinstance(data, bytes) and may_be_indexed(data) and not hasattr(self.transaction, "maintains_indexes"):
             _warn_of_unindexed_write(self.storage.getName())
+        if oid == Z64 == (serial or Z64) and not self.restoring:
+            # Opening a database creates a missing root. The root of a packed source can be among the last records.
+            with zodb_errors():
+                require_not_filling(self.storage.cluster, "create a root object in")
         self._put(Record(oid, serial or Z64, data))
 
     def restore(self, oid: bytes, data: bytes | None, hint: bytes | None) -> None:

@@ -81,6 +81,7 @@ QUICK = {
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {
     "only read": "status, top, verify, browse, log, show, backup list, backup verify, blobs verify, database list",
+    "change only which cluster may continue a backup": "backup adopt",
     "change settings, not data": "database create, database quota, database rename, keep-garbage, clients",
     "make the ordinary commits of the user's code": "shell, migrate",
     "run nodes or change the membership, which the simulator covers": "serve, up, member, transfer-leader",
