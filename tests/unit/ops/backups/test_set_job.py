@@ -110,6 +110,7 @@ def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp
         (tmp_path / "older").rename(tmp_path / "nodes")
         nodes.start(1)
         last = hosting.database("b").lastTransaction()
+        assert "database a: " in run("backup", "adopt", location, "--from", hosting.addresses, "--yes", status=1)
         output = run("backup", location, "--from", hosting.addresses, "--all", status=1)
         assert backups.latest_cut() == before
         Path(backups.find("a").store.name).rename(tmp_path / "diverged")
