@@ -31,7 +31,7 @@ from .interface import (
     Unavailable,
     Writer,
 )
-from .settings import find_bucket_region, hiding_rivals, read_overrides, to_obstore_config
+from .settings import find_bucket_region, merge_variables, read_overrides, use_environment
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -105,7 +105,7 @@ class BucketStore:
     can_be_unmounted = False
     purpose = BLOB_STORE
     #: Variables with this prefix replace those without it, so that a process can use two accounts or providers.
-    variable_prefix = ""
+    variable_prefix = "RAFTSTORAGE_BLOB_STORE_"
 
     def __init__(self, url: str, retry_policy: tuple[float, float, int] | None = None) -> None:
         scheme, _, rest = url.partition(":")
@@ -115,8 +115,8 @@ class BucketStore:
             raise self.purpose.error(f"invalid {self.purpose.noun} location {url}: use a directory, or {known}")
         self.name = f"{scheme}://{'/'.join(names)}"
         self._no_credentials_message = f"no credentials found: set {_CREDENTIAL_HINTS[scheme]}"
-        self._overrides = overrides = read_overrides(scheme, self.variable_prefix)
-        variables = os.environ | overrides
+        self._overrides = read_overrides(scheme, self.variable_prefix)
+        variables = merge_variables(self._overrides)
         is_metadata_disabled = variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
         if scheme == "s3" and is_metadata_disabled and not any(map(variables.get, _CREDENTIAL_VARIABLES)):
             raise self.purpose.error(f"{self.name}: {self._no_credentials_message}")
@@ -130,7 +130,7 @@ class BucketStore:
         self._is_single_writer = scheme == "s3" and variables.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
         self._has_conditional_put = False  # set once the first `create` has confirmed support
         self._has_removed_partial_files = False
-        self._config: dict[str, Any] = to_obstore_config(overrides)
+        self._config: dict[str, Any] = {}
         # S3 requires a checksum for every upload to a bucket with a default Object Lock retention.
         if scheme == "s3" and variables.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
             self._config["checksum_algorithm"] = "sha256"
@@ -145,7 +145,7 @@ class BucketStore:
         retry_policy = self._retry_policy
 
         def store(seconds: float, most: float, tries: int) -> Any:
-            with hiding_rivals(self._overrides):
+            with use_environment(merge_variables(self._overrides)):
                 return from_url(
                     self._url,
                     client_options={"timeout": timedelta(seconds=seconds), "allow_http": self._allows_http},

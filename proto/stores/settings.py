@@ -7,16 +7,16 @@ import re
 import threading
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from http.client import HTTPException
 from itertools import chain
 
 REGION_TIMEOUT_SECONDS = 15
 _PROVIDER_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
-#: Variables that obstore does not know. `BucketStore` interprets them, or they accompany exported credentials.
-_OWN_VARIABLES = ("AWS_EC2_METADATA_DISABLED", "AWS_REQUEST_CHECKSUM_CALCULATION", "AWS_CREDENTIAL_EXPIRATION")
-#: Settings with several names, in order of precedence. obstore accepts the last name as an argument.
+#: The variables that configure the connection to any provider.
+_CONNECTION_VARIABLE = re.compile(r"SSL_CERT_(FILE|DIR)|(?i:(https?|all|no)_proxy)")
+#: Settings with several names, in order of precedence.
 _SYNONYMS = (("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"), ("AWS_REGION", "AWS_DEFAULT_REGION"))
 #: An Azure identity needs one of these variables, which selects no kind of credentials unless it stands alone.
 _AZURE_CLIENT_IDS = ("AZURE_CLIENT_ID", "AZURE_STORAGE_CLIENT_ID")
@@ -51,39 +51,48 @@ _environment_lock = threading.Lock()
 
 
 def read_overrides(scheme: str, prefix: str) -> dict[str, str]:
-    """Return the provider's variables that are set with `prefix`, by their names without the prefix."""
-    start = prefix + _PROVIDER_PREFIXES[scheme]
-    found = {name.removeprefix(prefix): value for name, value in os.environ.items() if name.startswith(start)}
+    """Return the store's variables that are set with `prefix`, by their names without the prefix."""
+    prefixed = {name.removeprefix(prefix): value for name, value in os.environ.items() if name.startswith(prefix)}
+    found = {
+        name: value
+        for name, value in prefixed.items()
+        if name.startswith(_PROVIDER_PREFIXES[scheme]) or _CONNECTION_VARIABLE.fullmatch(name)
+    }
     for names in _SYNONYMS:
         if values := [found.pop(name) for name in names if name in found]:
             found[names[-1]] = values[0]
-    return found if prefix else {}
+    return found
+
+
+def merge_variables(overrides: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment with `overrides`, and without the variables that would outrank or mix with them."""
+    rivals = {name for names in _SYNONYMS if overrides.keys() & names for name in names}
+    if own := next((kind for kind in _CREDENTIAL_KINDS if overrides.keys() & kind), None):
+        rivals |= set(chain(*_CREDENTIAL_KINDS, _CREDENTIAL_SWITCHES)).difference(own, _AZURE_CLIENT_IDS)
+    return {name: value for name, value in os.environ.items() if name not in rivals} | dict(overrides)
 
 
 @contextmanager
-def hiding_rivals(overrides: dict[str, str]) -> Iterator[None]:
-    """Hide from obstore the environment variables that would take precedence over `overrides`, or mix with them.
+def use_environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Make `variables` the environment of native code, because obstore reads it when it creates a client.
 
-    obstore reads the environment when it creates a client, and an argument replaces only the variable of the same
-    name. `os.environ` does not change, so other Python code still sees all variables.
+    `os.environ` does not change, so other Python code still sees the process's own variables.
     """
-    rivals = {name for names in _SYNONYMS if names[-1] in overrides for name in names}
-    if own := next((kind for kind in _CREDENTIAL_KINDS if overrides.keys() & kind), None):
-        rivals |= set(chain(*_CREDENTIAL_KINDS, _CREDENTIAL_SWITCHES)).difference(own, _AZURE_CLIENT_IDS)
     with _environment_lock:
-        hidden = {name: os.environ[name] for name in rivals - overrides.keys() if name in os.environ}
-        for name in hidden:
-            os.unsetenv(name)
+        changed = [name for name in {*variables, *os.environ} if variables.get(name) != os.environ.get(name)]
         try:
+            _set_native_variables(changed, variables)
             yield
         finally:
-            for name, value in hidden.items():
-                os.putenv(name, value)
+            _set_native_variables(changed, os.environ)
 
 
-def to_obstore_config(overrides: dict[str, str]) -> dict[str, str]:
-    """Convert variables to obstore's settings, which take precedence over the environment."""
-    return {name.lower(): value for name, value in overrides.items() if name not in _OWN_VARIABLES}
+def _set_native_variables(names: Iterable[str], values: Mapping[str, str]) -> None:
+    for name in names:
+        if name in values:
+            os.putenv(name, values[name])
+        else:
+            os.unsetenv(name)
 
 
 def find_bucket_region(error_text: str) -> str:

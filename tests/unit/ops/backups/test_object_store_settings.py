@@ -40,6 +40,17 @@ def test_prefixed_variables_apply_only_to_backups(bucket, s3, monkeypatch):
     assert "=key/" in blobs.headers["authorization"] and blobs.path.startswith("/bucket-")
 
 
+def test_prefixed_variables_apply_only_to_the_blob_store(bucket, s3, monkeypatch):
+    settings = {"ACCESS_KEY_ID": "other", "ENDPOINT_URL": f"{s3.url}/elsewhere", "ALLOW_HTTP": "true", "PAGER": ""}
+    for name, value in settings.items():
+        monkeypatch.setenv(f"RAFTSTORAGE_BLOB_STORE_AWS_{name}", value)
+    open_blob_store(bucket).stat("file")
+    open_store(bucket).stat("file")
+    blobs, backup = s3.requests
+    assert "=other/" in blobs.headers["authorization"] and blobs.path.startswith("/elsewhere/")
+    assert "=key/" in backup.headers["authorization"] and backup.path.startswith("/bucket-")
+
+
 @pytest.mark.parametrize("own", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
 @pytest.mark.parametrize("rival", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])
 def test_the_endpoint_region_and_keys_of_a_backup_take_precedence(bucket, s3, monkeypatch, own, rival):
