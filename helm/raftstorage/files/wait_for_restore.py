@@ -1,5 +1,10 @@
-"""Waits until the cluster at the given addresses no longer awaits its initial restore."""
+"""Waits until the cluster no longer awaits its initial restore, and then runs a command.
 
+The arguments are the cluster's addresses and the command.
+"""
+
+import os
+import signal
 import sys
 import time
 
@@ -8,11 +13,15 @@ from raftstorage.client.errors import ClientDisconnected
 
 POLL_SECONDS = 5
 
-print("waiting until the restore is complete")  # noqa: T201
+# Without a handler, a container's first process ignores SIGTERM.
+signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+addresses, *command = sys.argv[1:]
+print("waiting until the restore is complete", flush=True)  # noqa: T201
 while True:
     try:
-        if not Catalog(sys.argv[1]).list().awaits_restore:
+        if not Catalog(addresses).list().awaits_restore:
             break
     except ClientDisconnected as error:
-        print(error)  # noqa: T201
+        print(error, flush=True)  # noqa: T201
     time.sleep(POLL_SECONDS)
+os.execvp(command[0], command)  # noqa: S606

@@ -308,12 +308,12 @@ annotations:
 
 {{/* The spec of a pod that runs `command` with `args` and exits. Optional parameters: `account` is the service account
      whose token is mounted, `memory` is the memory limit, and `tlsRole` selects the certificate (default: operator).
-     With `afterRestore`, the pod first waits until the release's restore is complete. */}}
+     With `afterRestore`, the command first waits until the release's restore is complete. An init container must not
+     do that, because `helm install --wait` would wait for its pod, and fail after five minutes. */}}
 {{- define "raftstorage.task" -}}
 {{- if and .afterRestore (include "raftstorage.restoreEnabled" .root) -}}
-{{- $pod := include "raftstorage.taskSpec" . | fromYaml -}}
-{{- $wait := dict "name" "wait-for-restore" "command" (list "python" "-c" (.root.Files.Get "files/wait_for_restore.py")) "args" (list (include "raftstorage.addresses" .root)) -}}
-{{- set $pod "initContainers" (list (merge $wait (first $pod.containers))) | toYaml -}}
+{{- $wait := list "python" "-c" (.root.Files.Get "files/wait_for_restore.py") (include "raftstorage.addresses" .root) -}}
+{{- include "raftstorage.taskSpec" (set (omit . "command") "command" (concat $wait .command)) -}}
 {{- else -}}
 {{- include "raftstorage.taskSpec" . -}}
 {{- end -}}

@@ -37,22 +37,9 @@ true
 {{- end }}
 {{- end }}
 
-{{- /* An upper bound for the seconds between two runs of `backup.schedule`, from the largest unit that it restricts. */}}
+{{- /* The most seconds between two runs of `backup.schedule`. */}}
 {{- define "raftstorage.backupInterval" }}
-{{- $schedule := .Values.backup.schedule | default "17 * * * *" }}
-{{- $macros := dict "@hourly" "0 * * * *" "@daily" "0 0 * * *" "@midnight" "0 0 * * *" "@weekly" "0 0 * * 0" "@monthly" "0 0 1 * *" }}
-{{- $fields := ternary (get $macros $schedule | default "0 0 1 1 *") $schedule (hasPrefix "@" $schedule) | splitList " " | compact }}
-{{- $seconds := 60 }}
-{{- /* Each entry has a field's index, its unit in seconds, and its period in units. Not every month has a 31st. */}}
-{{- range list (list 0 60 60) (list 1 3600 24) (list 4 86400 7) (list 2 86400 62) (list 3 2678400 12) }}
-{{- $field := index $fields (first .) }}
-{{- if regexMatch "^\\*/[0-9]+$" $field }}
-{{- $seconds = mul (index . 1) (min (last .) (trimPrefix "*/" $field | atoi)) | max $seconds }}
-{{- else if not (has $field (list "*" "?")) }}
-{{- $seconds = mul (index . 1) (last .) }}
-{{- end }}
-{{- end }}
-{{- $seconds }}
+{{- include "raftstorage.longestPause" (.Values.backup.schedule | default "17 * * * *") }}
 {{- end }}
 
 {{- /* A CronJob `name` that runs `raftstorage backup` with `args` on `schedule`. `testRestore` marks a test restore. */}}
@@ -129,12 +116,15 @@ metadata:
 automountServiceAccountToken: false
 {{- end }}
 
-{{- /* Gives `pod` the variables and files that `values` define for a store. Only with `writes` is its volume writable. */}}
+{{- /* Gives `pod` the variables and files that `values` define for a store. Only with `writes` is its volume writable.
+       Optional parameters: `prefix` precedes the variables' names, and `files` replaces the directory name "store". */}}
 {{- define "raftstorage.storeAccess" }}
 {{- $container := first .pod.containers }}
+{{- $prefix := .prefix | default "" }}
+{{- $files := .files | default "store" }}
 {{- with .values.filesSecretName }}
-{{- $_ := set $.pod "volumes" (append $.pod.volumes (dict "name" "store" "secret" (dict "secretName" .))) }}
-{{- $mount := dict "name" "store" "mountPath" "/store" "readOnly" true }}
+{{- $_ := set $.pod "volumes" (append $.pod.volumes (dict "name" $files "secret" (dict "secretName" .))) }}
+{{- $mount := dict "name" $files "mountPath" (print "/" $files) "readOnly" true }}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts $mount) }}
 {{- end }}
 {{- with .values.volume }}
@@ -152,10 +142,13 @@ automountServiceAccountToken: false
 {{- $_ := set $container "args" (append $container.args (printf "--key-file=%s" $variable.value)) }}
 {{- end }}
 {{- with .values.secretName }}
-{{- $_ := set $container "envFrom" (list (dict "secretRef" (dict "name" .))) }}
+{{- $source := dict "secretRef" (dict "name" .) }}
+{{- with $prefix }}{{ $_ := set $source "prefix" . }}{{ end }}
+{{- $_ := set $container "envFrom" (append ($container.envFrom | default list) $source) }}
 {{- end }}
 {{- range $name, $value := .values.env }}
-{{- $_ := set $container "env" (append $container.env (dict "name" $name "value" $value)) }}
+{{- $value = regexReplaceAll "^/store(/|$)" (toString $value) (printf "/%s${1}" $files) }}
+{{- $_ := set $container "env" (append $container.env (dict "name" (print $prefix $name) "value" $value)) }}
 {{- end }}
 {{- end }}
 

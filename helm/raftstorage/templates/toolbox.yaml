@@ -3,32 +3,27 @@
 {{- $container := first $pod.containers }}
 {{- $store := ternary .Values.blobStore dict (not (empty (.Values.blobStore | default dict).url)) }}
 {{- $backup := ternary .Values.backup dict (not (empty (include "raftstorage.backupEnabled" .))) }}
-{{- if $store }}
-{{- $_ := set $pod "serviceAccountName" (printf "%s-offloader" $name) }}
-{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $store) }}
-{{- end }}
-{{- if and $backup (or (not $store) (dig "serviceAccount" "annotations" dict $backup)) }}
+{{- /* A pod has only one identity. The backup gets it, unless only the blob store needs it. */}}
+{{- $storeHasIdentity := include "raftstorage.usesPodIdentity" $store }}
+{{- $backupHasIdentity := include "raftstorage.usesPodIdentity" $backup }}
+{{- if and $backup (or $backupHasIdentity (not $store)) }}
 {{- $_ := set $pod "serviceAccountName" (printf "%s-backup" $name) }}
+{{- else if $store }}
+{{- $_ := set $pod "serviceAccountName" (printf "%s-offloader" $name) }}
 {{- end }}
 {{- if and $store $backup }}
-{{- /* With two stores, the backup's variables get a prefix, and its files another directory. */}}
-{{- $env := dict }}
-{{- range $variable, $value := $backup.env }}
-{{- $value = regexReplaceAll "^/store/" $value "/backup-store/" }}
-{{- $_ := set $env (printf "RAFTSTORAGE_BACKUP_%s" $variable) $value }}
-{{- /* The trusted certificates apply to the whole process. */}}
-{{- if and (eq $variable "SSL_CERT_FILE") (not (hasKey ($store.env | default dict) $variable)) }}{{ $_ := set $env $variable $value }}{{ end }}
+{{- /* With two stores, each store's variables get a prefix, so that neither store uses a setting of the other. Images
+       before 0.5.0 know only the backup's prefix, and have one SSL_CERT_FILE for the whole process. */}}
+{{- $isOldImage := regexMatch "^0\\.[1-4]\\.[0-9]+" (.Values.image.tag | default "") }}
+{{- $storePrefix := ternary "" "RAFTSTORAGE_BLOB_STORE_" $isOldImage }}
+{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $store "prefix" $storePrefix) }}
+{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $backup "prefix" "RAFTSTORAGE_BACKUP_" "files" "backup-store") }}
+{{- if and $isOldImage (not (dig "env" "SSL_CERT_FILE" "" $store)) }}
+{{- range $container.env }}{{ if eq .name "RAFTSTORAGE_BACKUP_SSL_CERT_FILE" }}{{ $_ := set . "name" "SSL_CERT_FILE" }}{{ end }}{{ end }}
 {{- end }}
-{{- with $backup.secretName }}
-{{- $_ := set $container "envFrom" (append ($container.envFrom | default list) (dict "prefix" "RAFTSTORAGE_BACKUP_" "secretRef" (dict "name" .))) }}
+{{- else }}
+{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" ($store | default $backup)) }}
 {{- end }}
-{{- with $backup.filesSecretName }}
-{{- $_ := set $pod "volumes" (append $pod.volumes (dict "name" "backup-store" "secret" (dict "secretName" .))) }}
-{{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" "backup-store" "mountPath" "/backup-store" "readOnly" true)) }}
-{{- end }}
-{{- $backup = merge (dict "env" $env) (pick $backup "encryptionSecretName" "volume") }}
-{{- end }}
-{{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $backup) }}
 {{- $_ := unset $container "args" }}
 {{- $_ := merge $container (dict "stdin" true "stdinOnce" true "tty" true) }}
 {{- $metadata := include "raftstorage.taskMetadata" (dict "root" . "name" "toolbox") | fromYaml }}
@@ -43,3 +38,15 @@ metadata:
     {{- include "raftstorage.labels" . | nindent 4 }}
 data:
   pod: {{ dict "apiVersion" "v1" "metadata" $metadata "spec" $pod | toJson | quote }}
+  {{- if and $storeHasIdentity $backupHasIdentity }}
+  {{- $_ := set $pod "serviceAccountName" (printf "%s-offloader" $name) }}
+  # The same pod with the blob store's identity.
+  blobs: {{ dict "apiVersion" "v1" "metadata" $metadata "spec" $pod | toJson | quote }}
+  {{- end }}
+
+{{- /* Renders "true" if the values of a bucket name an identity, or give no credentials. An identity needs no
+       annotation with EKS Pod Identity, or with a GKE principal. */}}
+{{- define "raftstorage.usesPodIdentity" }}
+{{- $hasKeys := or .secretName (dig "env" "GOOGLE_APPLICATION_CREDENTIALS" "" .) }}
+{{- if and . (not .volume) (or (dig "serviceAccount" "annotations" dict .) (not $hasKeys)) }}true{{ end }}
+{{- end }}

@@ -23,15 +23,29 @@ BACKUP = ["backup.to=s3://bucket/new", "metrics.alerts.enabled=true"]
         ("*/10 * * * *", 600),
         ("17 * * * *", HOUR),
         ("0 */6 * * *", 6 * HOUR),
-        ("*/5 8-18 * * *", DAY),
+        ("*/7 * * * *", 420),
+        ("5,50 * * * *", 45 * 60),
+        ("*/5 8-18 * * *", 13 * HOUR + 300),
+        ("0 0,6,12,18 * * *", 6 * HOUR),
+        ("0 1-23/2 * * *", 2 * HOUR),
+        ("0,30 0,20 * * *", 19 * HOUR + 1800),
+        ("0 4/8 * * ?", 8 * HOUR),
         ("@daily", DAY),
-        ("0 3 * * 1-5", 7 * DAY),
-        ("0 3 31 * *", 62 * DAY),
-        ("@yearly", 372 * DAY),
+        ("@weekly", 7 * DAY),
+        ("0 3 * * 1-5", 3 * DAY),
+        ("0 08,09 * * MON-fri", 3 * DAY - HOUR),
+        ("0 2 1,15 * *", 17 * DAY),
+        ("0 2 */2 * *", 2 * DAY),
+        ("0 2 1 * sun", 7 * DAY),  # either field selects a day
+        ("0 3 31 * *", 61 * DAY),
+        ("0 3 * jan-nov *", 32 * DAY),
+        ("@yearly", 366 * DAY),
+        ("0 0 29 2 *", 1461 * DAY),
+        ("0 0 30 2 *", 366 * DAY),  # never
     ],
 )
 def test_a_scheduled_backup_declares_its_longest_interval(helm: str, schedule: str, seconds: int) -> None:
-    manifests = parse(template(helm, [*BACKUP, f"backup.schedule={schedule}"]))
+    manifests = parse(template(helm, [*BACKUP, "backup.schedule=" + schedule.replace(",", r"\,")]))
     (container,) = task_pod(manifests, "backup")["spec"]["containers"]
     assert {"name": "RAFTSTORAGE_EXPECT_EVERY", "value": f"{seconds}s"} in container["env"]
     (group,) = one(manifests, "PrometheusRule")["spec"]["groups"]
@@ -57,16 +71,25 @@ def test_everything_waits_for_a_restore(helm: str) -> None:
     assert mounted(pod | {"containers": [restore]})["/encryption"] == "old-key"
     assert "--await-restore" in command(stateful_set(manifests)["spec"]["template"]["spec"])
     for task in ("backup", "backup-try", "verify"):
-        assert [each["name"] for each in task_pod(manifests, task)["spec"]["initContainers"]] == [
-            "wait-for-restore"
-        ]
+        python, _, script, _, program, *_ = command(task_pod(manifests, task)["spec"])
+        assert (python, program) == ("python", "raftstorage") and "awaits_restore" in script
     # Kubernetes refuses to change the pod of a Job.
     assert ("Job", name) not in parse(template(helm, [*MATRIX["restored"], "quotas.shop=2Gi"]))
+
+
+def test_no_pod_that_helm_waits_for_is_held_back_by_a_restore(helm: str) -> None:
+    values = [*MATRIX["restored"], "backup.follow=true", "blobStore.url=s3://blobs/new"]
+    manifests = parse(template(helm, values))
+    awaited = [each for (kind, _), each in manifests.items() if kind in ("Deployment", "StatefulSet")]
+    assert len(awaited) == 3
+    assert not any("initContainers" in each["spec"]["template"]["spec"] for each in awaited)
 
 
 @pytest.mark.parametrize(
     ("values", "error"),
     [
+        ([*BACKUP, "backup.schedule=0 24 * * *"], "out of range"),
+        ([*BACKUP, "backup.schedule=*/0 * * * *"], "cannot read"),
         (["restore.from=s3://bucket/new/", *BACKUP], "set backup.to to a new location"),
         (["restore.from=/backup"], "restore.volume must be set"),
         (["restore.from=s3://bucket/old", "follow.site=there:7441"], "cannot both be set"),
@@ -85,8 +108,43 @@ def test_the_toolbox_has_the_operators_certificate_and_both_stores(helm: str) ->
     assert mounted(pod) == {"/tls": "boss", "/store": "files", "/backup-store": "ca", "/encryption": "key"}
     (container,) = pod["containers"]
     secrets = {each.get("prefix", ""): each["secretRef"]["name"] for each in container["envFrom"]}
-    assert secrets == {"": "writes", "RAFTSTORAGE_BACKUP_": "saves"}
+    assert secrets == {"RAFTSTORAGE_BLOB_STORE_": "writes", "RAFTSTORAGE_BACKUP_": "saves"}
     assert {"name": "RAFTSTORAGE_BACKUP_A", "value": "/backup-store/a"} in container["env"]
+
+
+CREDENTIALS = {
+    "keys": "secretName=keys",
+    "key file": "env.GOOGLE_APPLICATION_CREDENTIALS=/store/key.json",
+    "annotated identity": "serviceAccount.annotations.role=ours",
+    "identity": "env.AWS_REGION=eu-west-1",
+}
+
+
+@pytest.mark.parametrize("backup", CREDENTIALS)
+@pytest.mark.parametrize("store", CREDENTIALS)
+def test_the_toolbox_reaches_each_store_with_its_own_settings(helm: str, backup: str, store: str) -> None:
+    values = [*BACKUP, f"backup.{CREDENTIALS[backup]}", "blobStore.url=s3://blobs/new"]
+    data = parse(template(helm, [*values, f"blobStore.{CREDENTIALS[store]}"]))["ConfigMap", f"{NAME}-toolbox"][
+        "data"
+    ]
+    pods = {key: json.loads(text)["spec"] for key, text in data.items()}
+    if "identity" in backup:
+        assert pods["pod"]["serviceAccountName"] == f"{NAME}-backup"
+    if "identity" in store:
+        assert pods.get("blobs", pods["pod"])["serviceAccountName"] == f"{NAME}-offloader"
+    (container,) = pods["pod"]["containers"]
+    names = [each["name"] for each in container["env"]] + [each["prefix"] for each in container.get("envFrom", ())]
+    assert all(name == "HOME" or name.startswith("RAFTSTORAGE_") for name in names)
+
+
+def test_the_toolbox_of_an_old_image_gets_the_variables_that_it_knows(helm: str) -> None:
+    values = [*BACKUP, "backup.env.SSL_CERT_FILE=/store/ca.crt", "blobStore.url=s3://blobs/new", "image.tag=0.4.0"]
+    data = parse(template(helm, [*values, "blobStore.env.AWS_REGION=here"]))["ConfigMap", f"{NAME}-toolbox"][
+        "data"
+    ]
+    (container,) = json.loads(data["pod"])["spec"]["containers"]
+    variables = {each["name"]: each["value"] for each in container["env"]}
+    assert (variables["AWS_REGION"], variables["SSL_CERT_FILE"]) == ("here", "/backup-store/ca.crt")
 
 
 def test_extra_values_reach_the_nodes_and_labels_reach_everything(helm: str) -> None:
