@@ -3,6 +3,7 @@ apiVersion: batch/v1
 kind: Job
 metadata: {name: create-site}
 spec:
+  backoffLimit: 1
   template:
     spec:
       restartPolicy: Never
