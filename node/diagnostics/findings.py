@@ -23,6 +23,7 @@ from .status import (
     cluster_time,
     describe_client,
     describe_object,
+    find_current_reply,
     find_leader_reply,
     find_stalled_nodes,
     group_by_cluster,
@@ -194,7 +195,14 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
 
 
 def _check_progress(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report a leader that does not complete writes."""
+    """Report a cluster that awaits its restore, and a leader that does not complete writes."""
+    if find_current_reply(statuses).awaits_restore:
+        yield Finding(
+            "the cluster refuses applications until it has been restored from a backup",
+            "wait for raftstorage restore --initial, or check its log and repeat it. To start without data, "
+            "restart the nodes without --await-restore",
+            grave=True,
+        )
     if (reply := find_leader_reply(statuses)) is None:
         return
     if reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS:

@@ -154,7 +154,7 @@ def can_commit(statuses: Sequence[NodeStatus]) -> bool:
     is_blocked = reply is not None and (
         reply.is_out_of_space or reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS
     )
-    return has_quorum(statuses) and not is_blocked
+    return has_quorum(statuses) and not is_blocked and not find_current_reply(statuses).awaits_restore
 
 
 def class_name(record: bytes) -> str:

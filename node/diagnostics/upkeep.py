@@ -38,7 +38,7 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
 def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return reminders of upkeep that nobody does. They do not affect the cluster's health."""
     source = find_current_reply(statuses)
-    if not source.HasField("upkeep"):
+    if not source.HasField("upkeep") or source.awaits_restore:
         return []
     notices, jobs = [], {job.name for job in source.upkeep.state.jobs if job.state != IDLE_STATE}
     databases = summarize_databases(statuses)

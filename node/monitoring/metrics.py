@@ -219,6 +219,9 @@ class NodeMetrics:
         self.disk_full = gauge(
             "disk_full", "1 if free disk space is so low that this node, as leader, would reject new writes"
         )
+        self.awaits_restore = gauge(
+            "awaits_restore", "1 while this node refuses applications until the initial restore is complete"
+        )
         self.database_bytes = gauge("database_bytes", "Approximate size of the database on disk")
         self.log_bytes = gauge("log_bytes", "Size of the Raft log on disk")
         self.objects = gauge("objects", "Approximate number of objects in the database")

@@ -23,7 +23,8 @@ def awaits_restore(databases: Databases, limits: SessionLimits) -> bool:
     if not limits.await_restore:
         return False
     if databases.catalog.initial_restore == pb.RESTORE_NOT_STARTED:
-        return all(each.last_tid == Z64 for each in databases.engines.values())
+        # copy atomically: the metrics call this function in the HTTP thread
+        return all(each.last_tid == Z64 for each in list(databases.engines.values()))
     return databases.catalog.initial_restore == pb.RESTORE_STARTED
 
 

@@ -13,6 +13,7 @@ from raftstorage.node.pack.scheduler import PackSlices
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, AdmissionLimits, Amount, DrainRate
 from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.service.initial_restore import awaits_restore
 from raftstorage.node.service.reads.scheduler import MAX_PARKED, ReadBarriers
 from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.session import TOTAL_QUEUE_BYTES, ClientSession
@@ -115,6 +116,7 @@ class SharedResources:
         self.drain_rate = DrainRate()
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))
         metrics.watch_databases(self._samples)
+        metrics.awaits_restore.set_function(lambda: awaits_restore(driver.databases, limits))
         self._watch_queues(driver, metrics, limits, bounds)
 
     def add_service(self, number: int, service: DatabaseService) -> None:

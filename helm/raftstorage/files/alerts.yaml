@@ -50,6 +50,18 @@ groups:
           summary: Cluster {{ $labels.job }} does not complete commits.
           runbook: docs/operations/alerts.md#raftstoragecommitsstalled
 
+      - alert: RaftStorageAwaitsRestore
+        # Ask the leader, because a lagging node may not know that the restore is complete.
+        expr: |
+          max by (namespace, job) (
+            raftstorage_node_awaits_restore and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
+          ) == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.job }} refuses applications until it has been restored from a backup.
+          runbook: docs/operations/alerts.md#raftstorageawaitsrestore
+
       - alert: RaftStorageDiskStalled
         expr: raftstorage_node_disk_stall_seconds >= 5
         for: 1m

@@ -121,8 +121,12 @@ class CatalogAdmin:
             leader_id=driver.leader,
             allows_fallback=not driver.databases.catalog.has_had_named_databases,
             initial_restore=driver.databases.catalog.initial_restore,
-            awaits_restore=awaits_restore(driver.databases, self._services[0].limits),
+            awaits_restore=self.awaits_restore(),
         )
+
+    def awaits_restore(self) -> bool:
+        service = self._services.get(0)
+        return service is not None and awaits_restore(self._driver.databases, service.limits)
 
     async def change(self, request: pb.ChangeDatabasesRequest, caller: Caller) -> pb.DatabasesReply:
         """Check a change, propose it, and wait until it is applied. Call this only on a ready leader.

@@ -237,6 +237,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             disk_stall_seconds=driver.stall_seconds(driver.node_id),
             uncommitted_seconds=driver.uncommitted_seconds,
             is_out_of_space=driver.role is Role.LEADER and self._sources.is_out_of_space(),
+            awaits_restore=self._catalog.awaits_restore(),
             disk_free_bytes=free,
             disk_reserve_bytes=reserve,
             snapshot=pb.Transfer(bytes=received, total_bytes=total),

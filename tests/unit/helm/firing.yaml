@@ -552,3 +552,23 @@ tests:
             exp_annotations:
               summary: The backup s3 of objects/blog has stopped or keeps failing.
               runbook: docs/operations/alerts.md#raftstoragecopyoverdue
+
+  - name: one cluster awaits its restore, and in another one only a lagging follower does
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_role{job="objects", instance="a", role="leader"}', values: '1x30'}
+      - {series: 'raftstorage_node_awaits_restore{job="objects", instance="a"}', values: '1x20 0x10'}
+      - {series: 'raftstorage_node_role{job="other", instance="a", role="leader"}', values: '1x30'}
+      - {series: 'raftstorage_node_role{job="other", instance="b", role="leader"}', values: '0x30'}
+      - {series: 'raftstorage_node_awaits_restore{job="other", instance="a"}', values: '0x30'}
+      - {series: 'raftstorage_node_awaits_restore{job="other", instance="b"}', values: '1x30'}
+    alert_rule_test:
+      - {alertname: RaftStorageAwaitsRestore, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftStorageAwaitsRestore
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: objects}
+            exp_annotations:
+              summary: Cluster objects refuses applications until it has been restored from a backup.
+              runbook: docs/operations/alerts.md#raftstorageawaitsrestore
+      - {alertname: RaftStorageAwaitsRestore, eval_time: 22m, exp_alerts: []}

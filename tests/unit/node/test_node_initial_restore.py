@@ -44,9 +44,13 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
         run("restore", backup, "--all", "--to", nodes.addresses)
         restart()
         assert list_admitted() == ["restore"]
+        report = run("status", nodes.addresses, status=1)
+        assert report.startswith("unavailable") and "until it has been restored" in report
+        assert "no backup" not in report
 
         assert "database shop" in run(*restore)
         assert list_admitted() == ["application", "backup", "restore"]
+        assert run("status", nodes.addresses).startswith("healthy")
         shop = hosting.database("shop")
         assert read(shop) == {"state": "saved"}
         write(shop, state="changed")
