@@ -163,8 +163,8 @@ class BlobDirectory:
     def load(self, oid: bytes, serial: bytes) -> Path:
         """Return the path of a revision's blob file, downloading the blob if necessary.
 
-        A size-limited cache may evict the file at any time. Raises BlobDirectoryFull if the disk is full, and any
-        error that `fetch` raises.
+        A size-limited cache may evict the file a few seconds later. Raises BlobDirectoryFull if the disk is full,
+        OSError if the file in a shared directory cannot be read, and any error that `fetch` raises.
         """
         path = self._path(oid, serial)
         while not self._touch_if_valid(path):
@@ -243,6 +243,7 @@ class BlobDirectory:
         """Return whether the file exists and matches the cluster's checksum.
 
         A mismatching file in a shared directory is renamed, because another program may have its only copy there.
+        For the same reason, a file there that cannot be read is neither renamed nor replaced.
         """
         if self._touch_if_valid(path):
             return True
@@ -250,7 +251,15 @@ class BlobDirectory:
             status = path.stat()
         except FileNotFoundError:
             return False
-        if self._fetch_checksum is None or is_intact(path, *self._fetch_checksum(oid, serial)):
+        expected = None if self._fetch_checksum is None else self._fetch_checksum(oid, serial)
+        try:
+            matches = expected is None or is_intact(path, *expected)
+        except OSError as error:
+            if self._shared:
+                raise
+            log.warning("cannot read the cached blob file %s (%s); downloading it again", path, error.strerror)
+            return False
+        if matches:
             self._record_intact(path, status)
             return self._touch_if_valid(path)
         log.warning("blob file %s does not match the database's checksum; downloading it again", path)

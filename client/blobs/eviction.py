@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,12 +16,16 @@ from .layout import CACHE_FILE_NAME
 
 log = logging.getLogger(__name__)
 
+#: A file is not evicted for this long after it was used, because the caller of `loadBlob` has yet to open it.
+MIN_IDLE_SECONDS = 3.0
+
 
 class CacheEvictor:
     """Evicts files from a blob cache in a background thread, to keep the cache near `size` bytes.
 
-    The directory is scanned whenever `check_percent` percent of `size` has been added. `lock(name)` tries to
-    acquire a named lock, and returns None if another thread or process holds it.
+    The directory is scanned whenever `check_percent` percent of `size` has been added, and again later if
+    the scan had to keep files that were in use. `try_lock(name)` tries to acquire a named lock, and returns None
+    if another thread or process holds it.
     """
 
     def __init__(
@@ -38,7 +43,7 @@ class CacheEvictor:
         self._mutex = threading.Lock()
         self._added_bytes = 0
         self._thread: threading.Thread | None = None
-        self._closed = False
+        self._closed = threading.Event()
         self._start_scan()
 
     def record_added(self, size: int) -> None:
@@ -52,14 +57,14 @@ class CacheEvictor:
     def close(self) -> None:
         """Prevent further scans, and wait for a scan in progress to finish."""
         with self._mutex:
-            self._closed = True
+            self._closed.set()
             thread = self._thread
         if thread is not None:
             thread.join()
 
     def _start_scan(self) -> None:
         with self._mutex:
-            if self._thread is None and not self._closed:
+            if self._thread is None and not self._closed.is_set():
                 self._thread = threading.Thread(target=self._run, name="raftstorage-blob-cache", daemon=True)
                 self._thread.start()
 
@@ -67,21 +72,23 @@ class CacheEvictor:
         while True:
             with self._mutex:
                 self._added_bytes, added = 0, self._added_bytes
-            lock = None
+            lock, remaining = None, 0
             try:
                 lock = self._try_lock("bound")
                 if lock is not None:
-                    evict_files(self._directory, self._target_bytes, self._try_lock)
+                    remaining = evict_files(self._directory, self._target_bytes, self._try_lock)
             except OSError:
                 log.exception("failed to evict files from the blob cache %s", self._directory)
             finally:
                 if lock is not None:
                     lock.release()
+            if remaining > self._target_bytes and not self._closed.wait(MIN_IDLE_SECONDS):
+                continue
             with self._mutex:
                 if lock is None:
                     # Another process is scanning, or locking failed. Retry when the next file is added.
                     self._added_bytes += added
-                if lock is None or self._added_bytes < max(1, self._scan_interval_bytes) or self._closed:
+                if lock is None or self._added_bytes < max(1, self._scan_interval_bytes) or self._closed.is_set():
                     self._thread = None
                     return
 
@@ -89,8 +96,8 @@ class CacheEvictor:
 def evict_files(directory: Path, target: int, lock: Callable[[str], FileLock | None]) -> int:
     """Remove the least recently used files until at most `target` bytes remain, and return the remaining size.
 
-    Locked files are skipped, because they are about to be opened. A removed file that is already open stays
-    readable until it is closed.
+    Files that are locked or were just used are skipped, because they are about to be opened. A removed file that
+    is already open stays readable until it is closed.
     """
     files = sorted(_list_cached_files(directory))
     total = sum(size for _, size, _ in files)
@@ -101,11 +108,19 @@ def evict_files(directory: Path, target: int, lock: Callable[[str], FileLock | N
         if held is None:
             continue
         try:
-            (directory / name).unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                # The file may have been used since it was listed. A time far in the future protects no file.
+                if abs(time.time_ns() - _last_use_ns((directory / name).stat())) < MIN_IDLE_SECONDS * 1e9:
+                    continue
+                (directory / name).unlink()
         finally:
             held.release()
         total -= size
     return total
+
+
+def _last_use_ns(status: os.stat_result) -> int:
+    return max(status.st_atime_ns, status.st_mtime_ns)
 
 
 def _list_cached_files(directory: Path) -> Iterator[tuple[int, int, str]]:
@@ -119,5 +134,4 @@ def _list_cached_files(directory: Path) -> Iterator[tuple[int, int, str]]:
                     continue
                 with suppress(FileNotFoundError):
                     status = entry.stat(follow_symlinks=False)
-                    used = max(status.st_atime_ns, status.st_mtime_ns)
-                    yield used, status.st_size, f"{name}{os.sep}{entry.name}"
+                    yield _last_use_ns(status), status.st_size, f"{name}{os.sep}{entry.name}"

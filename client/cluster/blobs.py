@@ -52,11 +52,15 @@ def file_checksum(descriptor: int, size: int) -> int:
 
 
 def is_intact(path: Path, size: int, crc32c: int) -> bool:
-    """Return whether the file has the given size and checksum. Returns False if the file cannot be read."""
+    """Return whether the file has the given size and checksum.
+
+    Raises:
+        OSError: The file exists but cannot be read, so its content is unknown.
+    """
     try:
         with path.open("rb", buffering=0) as file:
             return os.fstat(file.fileno()).st_size == size and file_checksum(file.fileno(), size) == crc32c
-    except OSError:
+    except FileNotFoundError:
         return False
 
 

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstorage.client.cluster import blobs as remote
 from raftstorage.client.errors import RequestRefused
@@ -25,6 +25,8 @@ from .errors import ClientDisconnected, PackedAway, zodb_errors
 
 if TYPE_CHECKING:
     from ..blobs import BlobDirectory
+
+T = TypeVar("T")
 
 #: The size limit of a temporary blob directory, which may be in memory.
 TEMPORARY_CACHE_BYTES = 1 << 30
@@ -142,9 +144,16 @@ class BlobTransfer:
                 self._temporary.remove()
 
     def _fetch(self, oid: bytes, serial: bytes, descriptor: int) -> int:
-        at_least = min(serial, self.cluster.invalidations.last)
+        size: int = self._request_blob(remote.download, oid, serial, descriptor).size
+        return size
+
+    def _fetch_size_and_checksum(self, oid: bytes, serial: bytes) -> tuple[int, int]:
+        return self._request_blob(remote.fetch_size_and_checksum, oid, serial)
+
+    def _request_blob(self, request: Callable[..., T], oid: bytes, serial: bytes, *arguments: object) -> T:
+        """Run a request for a revision's blob. Raises PackedAway if a pack has removed the revision."""
         try:
-            return remote.download(self.cluster, oid, serial, at_least, descriptor).size
+            return request(self.cluster, oid, serial, min(serial, self.cluster.invalidations.last), *arguments)
         except RequestRefused as refused:
             if (
                 refused.reason != pb.NO_SUCH_OBJECT
@@ -153,11 +162,6 @@ class BlobTransfer:
             ):
                 raise
         raise PackedAway("the revision with this blob was packed away", oid=oid)
-
-    def _fetch_size_and_checksum(self, oid: bytes, serial: bytes) -> tuple[int, int]:
-        return remote.fetch_size_and_checksum(
-            self.cluster, oid, serial, min(serial, self.cluster.invalidations.last)
-        )
 
     def _has_revision(self, oid: bytes, serial: bytes) -> bool:
         """Return whether the cluster has this revision, without consulting the cache."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from functools import partial
@@ -80,6 +81,28 @@ def test_a_file_that_cannot_be_verified_is_kept_but_not_returned(opened: Callabl
     with pytest.raises(ClientDisconnected):
         blobs.load(p64(1), SERIAL)
     assert path.read_bytes() == INTACT
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["cache", "shared"])
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.EACCES, errno.EIO, errno.ESTALE], ids=errno.errorcode.get)
+def test_an_unreadable_file_is_not_taken_for_corrupt(open_checked, remote, monkeypatch, caplog, shared, code):
+    def mock_checksum(*_):
+        raise OSError(code, os.strerror(code))
+
+    path = open_checked(shared=shared).load(p64(1), SERIAL)
+    blobs, inode = open_checked(shared=shared), path.stat().st_ino
+    with monkeypatch.context() as patch:
+        patch.setattr("raftstorage.client.cluster.blobs.file_checksum", mock_checksum)
+        if shared:
+            with pytest.raises(OSError, match=os.strerror(code)):
+                blobs.load(p64(1), SERIAL)
+            assert path.stat().st_ino == inode
+        else:
+            blobs.load(p64(1), SERIAL)
+    assert blobs.load(p64(1), SERIAL).read_bytes() == INTACT
+    assert "does not match" not in caplog.text
+    assert not list(path.parent.glob("*.corrupt"))
+    assert remote.requested == ([1] if shared else [1, 1])
 
 
 def test_a_missing_file_is_not_intact(tmp_path: Path) -> None:

@@ -18,6 +18,11 @@ from ZODB.utils import p64
 from tests.unit.client.blobs.directories import SERIAL, FakeDownloader, committed_oids, stray_files
 
 
+@pytest.fixture(autouse=True)
+def short_idle_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(eviction, "MIN_IDLE_SECONDS", 0.0)
+
+
 def lock_nothing(name: str) -> FileLock | None:
     read, write = os.pipe()
     os.close(write)
@@ -67,6 +72,33 @@ def test_a_locked_file_is_kept_and_an_evicted_open_file_stays_readable(
         )
         assert committed_oids(tmp_path / "blobs") == [1]
         assert file.read() == b"\2" * 100
+
+
+@pytest.mark.parametrize("use", ["download", "load", "load during the scan", "publish"])
+def test_a_file_that_was_just_used_is_kept(opened, tmp_path, monkeypatch, use):
+    def lock(name):
+        if use == "load during the scan":
+            blobs.load(p64(2), SERIAL)
+        return lock_nothing(name)
+
+    monkeypatch.setattr(eviction, "MIN_IDLE_SECONDS", 600)
+    blobs = opened()
+    load_in_order(blobs, 1, *([2] if use.startswith("load") else []))
+    if use == "publish":
+        (source := tmp_path / "source").write_bytes(bytes(100))
+        os.utime(source, (0, 0))
+        blobs.publish(blobs.stage(p64(2), str(source)), p64(2), SERIAL)
+    elif use != "load during the scan":
+        blobs.load(p64(2), SERIAL)
+    os.utime(blobs.load(p64(3), SERIAL), (time.time() + 86_400,) * 2)  # written while the clock was wrong
+    assert evict_files(tmp_path / "blobs", 0, lock) == 100
+    assert committed_oids(tmp_path / "blobs") == [2]
+
+
+def test_a_kept_file_is_evicted_later_although_nothing_is_added(opened, tmp_path, monkeypatch, wait_for):
+    monkeypatch.setattr(eviction, "MIN_IDLE_SECONDS", 0.2)
+    opened(size=10).load(p64(1), SERIAL)
+    wait_for(lambda: not committed_oids(tmp_path / "blobs"), "a later scan")
 
 
 def test_unrelated_files_are_not_evicted(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -61,8 +62,9 @@ def test_change_whose_content_was_restored_can_be_undone(db: ZODB.DB) -> None:
     assert read(db) == b"one"
 
 
-def test_blob_packed_during_a_read_raises_read_conflict(db: ZODB.DB, db_address: str, tmp_path: Path) -> None:
-    """The record is still cached and only the file has to be fetched. The transaction must be retried."""
+@pytest.mark.parametrize("file_state", ["missing", "unverified"])
+def test_blob_packed_during_a_read_raises_read_conflict(db, db_address, tmp_path, file_state) -> None:
+    """The record is still cached, but the file has to be fetched or verified. The transaction is retried."""
     write(db, b"one")
     other = ZODB.DB(ClientStorage(db_address, blob_dir=tmp_path / "others"))
     manager = transaction.TransactionManager()
@@ -72,7 +74,7 @@ def test_blob_packed_during_a_read_raises_read_conflict(db: ZODB.DB, db_address:
     write(db, b"two")
     db.pack()
     for path in (tmp_path / "others").rglob("*.blob"):
-        path.unlink()
+        path.unlink() if file_state == "missing" else os.utime(path, (1, 1))
     with pytest.raises(POSException.ReadConflictError):
         blob.open()
     manager.begin()
