@@ -135,7 +135,8 @@ class ReservationMiddleware:
         view = _VIEW.search(environ.get("PATH_INFO", ""))
         kind = method[:MAX_VIEW_CHARS], "" if view is None else view[1][:MAX_VIEW_CHARS]
         known, request = self._table.find(kind), _Request(self._table, kind)
-        expected = None if known is None else Attempt(known.objects, known.attempt_seconds, known.attempt_seconds)
+        # The duration of another request sizes the hold, but does not show that this request is slow too.
+        expected = None if known is None else Attempt(known.objects, longest_seconds=known.attempt_seconds)
         try:
             with observe_request(request, expected):
                 return self._application(environ, start_response)

@@ -8,6 +8,7 @@ ticket, so it never waits for itself. A contender that has had no conflict has n
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 import time
@@ -132,7 +133,7 @@ class Reservation:
                 reserved = cluster.start(reserve_flow(cluster.context, request)).wait(None)[0].reserved
                 if not reserved.is_stalled:
                     break
-                self._has_stopped_waiting = waiting_threads.must_stop_waiting(_is_backing_off)
+                self._has_stopped_waiting = waiting_threads.must_stop_waiting(_find_busy_since)
                 request.ticket = reserved.ticket
             if reserved.ticket and not reserved.is_stalled:
                 self.ticket = reserved.ticket
@@ -191,9 +192,11 @@ def _register_contender() -> object:
     return _current_contender()
 
 
-def _is_backing_off(thread: threading.Thread) -> bool:
-    lost = _lost.get(thread)
-    return lost is not None and time.monotonic() - lost.ended_at > waiting_threads.STALL_SECONDS
+def _find_busy_since(thread: threading.Thread) -> float:
+    """Return since when a thread has slept before its retry or held a reservation, or infinity."""
+    if (lost := _lost.get(thread)) is not None:
+        return lost.ended_at
+    return math.inf if (held := _held.get(thread)) is None else held.acquired_at
 
 
 @contextmanager
@@ -208,7 +211,8 @@ def observe_request(observer: RequestObserver | None, expected: Attempt | None) 
             _observers[contender] = observer
         if expected is not None:
             _lost[_register_contender()] = expected._replace(ended_at=time.monotonic())
-        yield
+        with waiting_threads.serving_request():
+            yield
     finally:
         _observers.pop(contender, None)
         _lost.pop(contender, None)

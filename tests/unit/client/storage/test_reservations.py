@@ -410,6 +410,7 @@ def stalls_at_once(monkeypatch):
     monkeypatch.setattr("raftstorage.node.transactions.reservations.MIN_SLOW_HOLDER_SECONDS", 0)
     monkeypatch.setattr(waiting_threads, "HANDOVER_SECONDS", 600)
     monkeypatch.setattr(waiting_threads, "RECENT_USE_SECONDS", 600)
+    monkeypatch.setattr(waiting_threads, "_last_request", {})
     return waiting_threads._last_use.clear
 
 
@@ -432,6 +433,16 @@ def test_one_of_several_waiting_threads_overrides_a_slow_holder(site, api, stall
         manager.abort()
         assert isinstance(first.exception(), ConflictError)
     assert site.events == {"granted": 2}
+
+
+@both_apis
+def test_a_waiting_thread_overrides_a_slow_holder_of_the_same_process(site, api, stalls_at_once):
+    db = site.open(api)
+    stalls_at_once()
+    manager, _connection = begin_retry(db)
+    site.in_thread(increment, db).result()
+    manager.abort()
+    assert site.events == {"granted": 1}
 
 
 def test_the_only_thread_keeps_waiting_for_a_slow_holder(site, stalls_at_once):
