@@ -190,6 +190,7 @@ class _StatsPublisher(Collector):
                 owner.flush_calls()
                 now = get_stats()
                 connection = owner.connection_stats()
+                owner.published_outage = connection[1:]
                 for name in self._gauges:
                     source = connection if name in ConnectionStats._fields else now
                     sums[name, storage] = sums.get((name, storage), 0) + getattr(source, name)
@@ -232,7 +233,7 @@ class Metrics:
         self.uncounted_finishes: list[float] = []
         #: Returns the storage's connection statistics. May be called from any thread.
         self.connection_stats: Callable[[], ConnectionStats] = lambda: ConnectionStats(0, False)
-        self._published_outage = (False, False)
+        self.published_outage = (False, False)
         self._is_multiprocess = _is_multiprocess()
         #: Returns the latency histogram for a kind of call.
         self.seconds: Callable[[str], BulkHistogram] = cache(partial(families.seconds.labels, storage))
@@ -294,10 +295,9 @@ class Metrics:
 
         In that mode only completed calls publish them, and during an outage no call may complete.
         """
-        if self._is_multiprocess and (outage := self.connection_stats()[1:]) != self._published_outage:
+        if self._is_multiprocess and self.connection_stats()[1:] != self.published_outage:
             with suppress(RuntimeError):  # no thread can be started now; the next check tries again
                 start_thread(self._families.publisher.publish, f"{self._storage}-metrics")
-                self._published_outage = outage
 
     def count_refusal(self, reason: int) -> None:
         """Count a rejected request. `reason` is pb.BUSY or pb.STORAGE_FULL."""

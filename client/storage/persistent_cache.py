@@ -78,6 +78,7 @@ def _open_cache_file(path: Path) -> CacheFile | None:
 
 
 def _subscribe_cache(cluster: Cluster, cache: RecordCache) -> None:
+    cluster.metrics.watch_cache(cache.statistics)  # a storage that cannot connect reports the outage too
     cluster.invalidations.on_change = cache.invalidate
     cluster.invalidations.on_missed = cache.handle_missed_invalidations
     cluster.invalidations.on_rollback = cache.roll_back

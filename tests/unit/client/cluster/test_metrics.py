@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -162,3 +163,37 @@ def test_call_latencies_are_counted_once_when_they_are_published() -> None:
     name, labels = "raftstorage_client_call_seconds", {"storage": "bulk", "call": "load_before"}
     assert registry.get_sample_value(f"{name}_count", labels) == 3
     assert registry.get_sample_value(f"{name}_bucket", labels | {"le": "0.0002"}) == 2
+
+
+@pytest.mark.parametrize("is_multiprocess", [False, True])
+def test_a_storage_that_has_never_connected_reports_the_outage(
+    nobody, wait_for, tmp_path, monkeypatch, is_multiprocess
+):
+    def read_gauge():
+        if not is_multiprocess:
+            return registry.get_sample_value("raftstorage_client_cut_off", {"storage": "new"})
+        return registry._names_to_collectors["raftstorage_client_cut_off"].labels("new")._value.get()
+
+    if is_multiprocess:
+        monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    registry = CollectorRegistry()
+    with closing(ClientStorage(nobody, name="new", registry=registry, wait=False)):
+        wait_for(lambda: read_gauge() == 1, "the outage")
+    wait_for(lambda: read_gauge() == 0, "the closed storage to report nothing")
+
+
+def test_a_second_outage_is_published_after_a_call_has_published_the_end_of_the_first(monkeypatch):
+    monkeypatch.setattr(metrics_module, "start_thread", lambda publish, _name: publish())
+    metrics, published = Metrics("twice", CollectorRegistry()), []
+    metrics._is_multiprocess = True
+    metrics.watch_cache(lambda: CacheStatistics(*[0] * len(CacheStatistics._fields)))
+    gauge = metrics._families.publisher._labelled["twice"][0]["disconnected"]
+    for is_down, publish in (
+        (True, metrics.publish_outage),
+        (False, metrics.publish),
+        (True, metrics.publish_outage),
+    ):
+        metrics.connection_stats = lambda is_down=is_down: ConnectionStats(0, is_down)
+        publish()
+        published.append(gauge._value.get())
+    assert published == [1, 0, 1]
