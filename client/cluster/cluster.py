@@ -374,6 +374,7 @@ class Cluster:
             if self._loop_ref is not None:
                 self._loop_ref.release()
             use.release()
+            self.metrics.close()
         self._join_threads()
 
     def _join_threads(self) -> None:
@@ -680,7 +681,7 @@ class Cluster:
             ClientDisconnected: A leader responds, but the invalidations did not arrive within `timeout` seconds.
         """
         deadline = time.monotonic() + timeout
-        target = latest = self._latest_tid_query.fetch()
+        target = latest = self._latest_tid_query.fetch(self.host_id, self.wait_timeout)
         while latest:
             try:
                 # A rollback of the cluster can lower the latest tid.
@@ -690,7 +691,7 @@ class Cluster:
                     raise
             else:
                 return True
-            latest = self._latest_tid_query.fetch()
+            latest = self._latest_tid_query.fetch(self.host_id, self.wait_timeout)
         return False
 
     def _query_latest_tid(self, result: Result[tuple[pb.Event, str]]) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from weakref import WeakValueDictionary
 
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
@@ -22,6 +24,13 @@ QUERY_TIMEOUT_SECONDS = 60.0
 
 #: Starts a query for the latest tid. Called on the event loop.
 StartQuery = Callable[[Result[tuple[pb.Event, str]]], object]
+
+
+#: By cluster id, the query for which a thread of this process last gave up waiting. It completes when a leader is
+#: available again.
+_timed_out_queries: WeakValueDictionary[str, _PendingQuery] = WeakValueDictionary()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_timed_out_queries.clear)
 
 
 class LatestTidQuery:
@@ -46,9 +55,14 @@ class LatestTidQuery:
         self._latest = _PendingQuery([])
         self._timed_out: _PendingQuery | None = None  # completes when a leader is available again
 
-    def fetch(self) -> bytes:
-        """Return the latest tid committed before this call, or b"" if no leader responds in time."""
+    def fetch(self, cluster_id: str, timeout: float) -> bytes:
+        """Return the latest tid committed before this call, or b"" if no leader responds in time.
+
+        The databases of the cluster `cluster_id` share one wait for an election, of at most `timeout` seconds.
+        """
         if self._timed_out is not None and not self._timed_out.done:
+            return b""
+        if not self._table.can_reach_leader() and (other := _timed_out_queries.get(cluster_id)) and not other.done:
             return b""
         started = time.monotonic()
         if tid := self._query_direct():
@@ -60,8 +74,8 @@ class LatestTidQuery:
             with suppress(TimeoutError):
                 return waiter.wait(LATEST_TID_WAIT_SECONDS)
             limit = MAX_ELECTION_WAIT_SECONDS if self._has_majority() else ELECTION_WAIT_SECONDS
-            if time.monotonic() - started >= limit:
-                self._timed_out = self._latest
+            if time.monotonic() - started >= min(limit, timeout):
+                self._timed_out = _timed_out_queries[cluster_id] = self._latest
                 return b""
 
     def _has_majority(self) -> bool:

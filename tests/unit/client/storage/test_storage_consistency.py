@@ -61,7 +61,7 @@ def test_concurrent_threads_share_one_query() -> None:
         arrived.release()
 
     query, found = LatestTidQuery(bytes, requests.append, soon, ReplicaTable()), []
-    threads = [threading.Thread(target=lambda: found.append(query.fetch())) for _ in range(5)]
+    threads = [threading.Thread(target=lambda: found.append(query.fetch("c", 60))) for _ in range(5)]
     for thread in threads:
         thread.start()
     for _ in threads:
@@ -99,3 +99,24 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     storage.sync()
     assert storage.lastTransaction() == tid
     storage.close()
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "has_leader", "is_asking"), [("a", False, False), ("a", True, True), ("b", False, True)]
+)
+def test_databases_of_a_cluster_share_one_wait_for_a_leader(monkeypatch, cluster_id, has_leader, is_asking):
+    """The first database's query is never answered. Its wait ends because of the timeout, not the limits."""
+
+    def answer(result):
+        result.set_result((pb.Event(read_point=pb.ReadPoint(last_tid=tid)), "node"))
+
+    monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(latest_tid, "ELECTION_WAIT_SECONDS", 1e6)
+    tid, unanswered, table = b"t" * 8, [], ReplicaTable()
+    monkeypatch.setattr(ReplicaTable, "can_reach_leader", lambda self: self is table and has_leader)
+    first = LatestTidQuery(bytes, unanswered.append, lambda send: send(), ReplicaTable())
+    second = LatestTidQuery(bytes, answer, lambda send: send(), table)
+    assert first.fetch("a", timeout=0) == b""
+    assert second.fetch(cluster_id, 60) == (tid if is_asking else b"")
+    answer(*unanswered)
+    assert second.fetch(cluster_id, 60) == tid
