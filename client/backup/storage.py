@@ -24,6 +24,7 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_ti
 from ..cluster.blobs import is_intact
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
+from ..zodb.inline_values import protect_zodb_connections
 from .archive import Archive
 from .locations import open_store
 from .manifest import DATABASES
@@ -103,6 +104,7 @@ class BackupStorage:
         blob_dir: str | None = None,
         key_file: str | Path | None = None,
     ) -> None:
+        protect_zodb_connections()
         self._archive = Archive(open_store(place, key_file))
         if DATABASES in self._archive.store.names():
             problem = f"{self._archive.store.name} holds several databases"

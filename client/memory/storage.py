@@ -27,6 +27,7 @@ from raftstorage.client.storage.history.transaction_reader import CommittedTrans
 from raftstorage.client.storage.history.undo import Undo, describe
 from raftstorage.client.storage.lifecycle import register_detach_after_fork
 from raftstorage.client.zodb import POSException, blob, interfaces
+from raftstorage.client.zodb.inline_values import protect_zodb_connections
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, timestamp_tid
@@ -105,6 +106,7 @@ class MemoryStorage(BaseStorage):
     """
 
     def __init__(self, name: str = "memory:") -> None:
+        protect_zodb_connections()
         self.revisions = RevisionStore()
         self._name = name
         self._number = next(_storage_numbers)

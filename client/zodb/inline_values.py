@@ -22,7 +22,11 @@ HAS_INLINE_VALUES = sys.version_info >= (3, 14)
 
 def detach_inline_values(obj: object) -> None:
     """Move the attribute values of `obj` into its `__dict__`. The object never uses inline values again."""
-    if type(attributes := getattr(obj, "__dict__", None)) is dict:  # a persistent class has a read-only view
+    try:
+        attributes = object.__getattribute__(obj, "__dict__")  # the class's own hooks may need the object's state
+    except AttributeError:
+        return
+    if type(attributes) is dict:  # a persistent class has a read-only view
         attributes["_v_detaching"] = None
         attributes.popitem()  # unlike `del`, this gives the dictionary its own storage
 
