@@ -100,3 +100,14 @@ def test_incomplete_working_copy_is_not_committed(db: Database, is_retried: bool
             with blob.open("a") as file:
                 file.write(b"+")
     assert committed_data(db) == (b"data+" if is_retried else b"data")
+
+
+def test_rollback_discards_the_content_that_a_later_savepoint_stored(db: Database) -> None:
+    with db.transaction() as connection:
+        blob = connection.root["blob"] = Blob(b"first")
+        first = connection.transaction_manager.savepoint()
+        with blob.open("w") as file:
+            file.write(b"second")
+        connection.transaction_manager.savepoint()
+        first.rollback()
+    assert committed_data(db) == b"first"
