@@ -11,8 +11,9 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.util.text import format_count
 
-from .data_findings import check_databases, check_offloader, check_upkeep
+from .data_findings import check_databases
 from .finding import Finding
+from .job_findings import check_jobs
 from .problems import split_problem
 from .status import (
     MAX_STALL_SECONDS,
@@ -89,8 +90,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
         *_check_nodes(statuses),
         *_check_contention(statuses),
         *check_databases(statuses),
-        *check_offloader(statuses),
-        *check_upkeep(statuses),
+        *check_jobs(statuses),
     ]
     return sorted(found, key=lambda finding: not finding.grave)
 

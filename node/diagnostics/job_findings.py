@@ -1,0 +1,65 @@
+"""Diagnoses the problems of a cluster's jobs, such as backups and packs. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftstorage.proto import UPKEEP_LEVEL
+from raftstorage.proto.settings.upkeep import VERIFY
+
+from .finding import Finding
+from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply
+from .upkeep import describe_differences, is_overdue
+
+#: The offloader is reported if its last complete pass is older than this.
+MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
+
+
+def check_jobs(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report each job that does not do its work."""
+    yield from _check_offloader(statuses)
+    yield from _check_upkeep(statuses)
+
+
+def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report a halted blob store, and an offloader that fails or does not run."""
+    if (reply := find_leader_reply(statuses)) is None:
+        return
+    tier = reply.tier
+    if tier.halted:
+        yield Finding(
+            "the blob store is halted, because another copy of this cluster has used it",
+            "stop that copy for good, and then run raftstorage blobs adopt",
+        )
+    elif tier.complete and (age := cluster_time(reply) - tier.complete) > MAX_OFFLOADER_AGE_SECONDS:
+        yield Finding(
+            f"the offloader has not finished a pass for {age / 86_400:.1f} days"
+            + (f" ({tier.problem})" if tier.problem else ""),
+            "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
+        )
+    elif tier.problem:
+        yield Finding(f"the offloader reports a problem ({tier.problem})", "check the offloader's log")
+
+
+def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report upkeep jobs that are overdue or failing, and options on which the nodes disagree."""
+    source = find_current_reply(statuses)
+    for job in source.upkeep.state.jobs:
+        advice = (
+            f"remove the cause; the job is retried automatically. The leader logs its output as job={job.name}"
+        )
+        if is_overdue(job, cluster_time(source)):
+            yield Finding(
+                f"the {job.name} job is overdue ({job.last_error if job.failures else job.state})", advice
+            )
+        elif job.failures:  # a failed verification may mean corrupt data
+            yield Finding(f"the {job.name} job failed ({job.last_error})", advice, advisory=job.name != VERIFY)
+    # These are advisory, because `status --strict` must pass during the rolling restart that changes an option.
+    if differences := "; ".join(describe_differences(statuses)):
+        yield Finding(
+            f"the nodes' upkeep options differ ({differences})",
+            "restart the nodes with the same options. Nothing is deleted under an option that differs",
+            advisory=True,
+        )
+    if source.upkeep.settings.options and 0 < source.level < UPKEEP_LEVEL:
+        yield Finding("the upkeep jobs do not run yet", "finish the upgrade of all nodes", advisory=True)
