@@ -34,6 +34,7 @@ from raftstorage.client.errors import (
     WrongCluster,
 )
 from raftstorage.client.routing import retry
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import (
     Call,
@@ -724,7 +725,7 @@ class Cluster:
         `epoch` is the rollback epoch in which the transaction began.
         """
         seconds = self.wait_timeout if timeout is None else timeout
-        event, address = self._run(call.kind, retry.leader_flow(self.context, call, seconds), epoch)
+        event, address = self._run(call.kind, leader_flow(self.context, call, seconds), epoch)
         if event.vote.conflicts:
             self._wait_for_winners(event.vote)
         return event, address

@@ -28,6 +28,7 @@ from raftstorage.client.errors import (
 )
 from raftstorage.client.routing import balancer, retry
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body, LargeBody, body_size
 from raftstorage.client.routing.relays import list_routes
 from raftstorage.client.routing.retry import Call, Flow, Signal, Step, StreamLost
@@ -778,7 +779,7 @@ class Replicas:
         else:
             call = whole()
             call.message.ticket = ticket
-        return retry.leader_flow(
+        return leader_flow(
             self.context,
             call,
             timeout,
@@ -809,7 +810,7 @@ class Replicas:
         is_conclusive = epoch >= self._first_resolvable_epoch
         if not is_conclusive:  # The leader may still hold the vote. A joint commit with no partner cannot succeed.
             finish.joint.id, finish.joint.participants = transaction_id, 2
-        event = yield from retry.leader_flow(self.context, Call("finish", finish), timeout)
+        event = yield from leader_flow(self.context, Call("finish", finish), timeout)
         if event.failure.reason == pb.UNKNOWN_VOTE:
             if not is_conclusive:
                 raise ClusterRolledBack(self._invalidations.rollback_message)

@@ -5,7 +5,8 @@ with the outcome (`Response`, `StreamLost` or `Signal`). It returns the final re
 thread drives the flow while a direct stream can serve it. After that the client's event loop, or the simulator,
 drives it.
 
-This module also decides which rejections are retried, and which error a call raises at its deadline.
+This module has the flow of reads, and the errors that a call raises at its deadline. `leader.py` has the flow of
+calls to the leader.
 """
 
 from __future__ import annotations
@@ -51,17 +52,6 @@ _CALL_DESCRIPTIONS = {
 READ_RETRY_REASONS = frozenset({pb.LAGGING, pb.BUSY, pb.STOPPING, pb.NOT_LEADER, pb.LEADERSHIP_LOST, pb.INTERNAL})
 #: A call to the leader rejected for one of these reasons is retried on the current leader.
 LEADER_RETRY_REASONS = frozenset({pb.NOT_LEADER, pb.STOPPING, pb.LEADERSHIP_LOST}) | OVERLOAD_REASONS
-#: A busy leader is not retried this close to the deadline. Its response would arrive too late, and the call would
-#: fail with a timeout instead of the leader's reason.
-RETRY_CUTOFF_SECONDS = 0.05
-#: The pause before retrying a site that accepts no writes. Near the deadline there is no retry; see
-#: RETRY_CUTOFF_SECONDS.
-READ_ONLY_RETRY_SECONDS = 0.5
-#: How long the calling thread waits for the leader's response before the event loop retries the request. A vote
-#: can take this long if it is waiting for a lock.
-MAX_DIRECT_WAIT_SECONDS = 3.0
-#: How long after the deadline to wait for the response to an Abort, provided that the leader is responsive.
-ABORT_TIMEOUT_SECONDS = 5.0
 #: Calls that scan the database. Each keeps its node busy for a while.
 SCAN_CALLS = frozenset({"read_transactions", "current_records"})
 #: Values for estimating response sizes: the size limit of a request that sets no limit, the typical size of an
@@ -455,186 +445,6 @@ def read_flow(
 
 def _still_busy(busy_until: dict[str, float], now: float) -> set[str]:
     return {address for address, until in busy_until.items() if until > now}
-
-
-def leader_flow(
-    context: Context,
-    call: Call,
-    timeout: float,
-    *,
-    make_retry: Callable[[], Call] | None = None,
-    start_at: str = "",
-    committing: bool = False,
-) -> Flow:
-    """Send `call` to the leader, following leadership changes. If no leader is known, try any replica.
-
-    A vote that is still waiting for a lock at the deadline returns BUSY with the object's oid.
-
-    Args:
-        context: The client's shared state.
-        call: The request for the first attempt.
-        timeout: Seconds until the deadline, which is extended by the time that slow nodes need for the call's
-            parts.
-        make_retry: Builds the request for later attempts, such as a Commit after a Finish. It is not used while
-            the leader that holds the vote only asks the client to retry later.
-        start_at: The address of the leader that holds the vote.
-        committing: True if the call changes the database.
-
-    Raises:
-        CommitOutcomeUnknown: `committing` is set, and a request that was sent may have succeeded.
-        StorageBusy: The leader was overloaded until the deadline.
-        StorageFull: The cluster was low on disk space until the deadline.
-        ClientDisconnected: No leader responded in time.
-    """
-    table, clock, random = context.table, context.clock, context.random
-    deadline = clock() + timeout + call.parts.extra_timeout
-    backoff = Backoff()
-    tried: set[str] = set()
-    tried_in_term = table.term
-    holder = start_at  # the address of the leader that holds the vote, or "" once the vote is lost
-    attempts = Attempts()
-    attempt = 0
-    pause = False
-    retry_after = 0.0
-    target: Replica | None = None
-    try:
-        while True:
-            until = min(deadline, clock() + (retry_after or (backoff.next(random) if pause else 0.0)))
-            if retry_after and deadline - until < RETRY_CUTOFF_SECONDS:
-                until = deadline
-            while clock() < until:
-                outcome = yield Step(None, until - clock())
-                if isinstance(outcome, Response) and outcome.event.HasField("committed"):
-                    return outcome.event
-                _record_attempt(attempts, outcome)
-                if outcome is Signal.TOPOLOGY_CHANGED:
-                    backoff.reset()
-                if not retry_after or (table.leader() is not None and table.leader() is not target):
-                    break  # do not keep pausing for a leader that has been replaced
-            pause, retry_after = False, 0.0
-            if deadline - clock() <= 0:
-                _record_attempt(attempts, (yield WITHDRAW))
-                if call.kind == "vote" and target is not None and attempt not in attempts:
-                    response = yield from _abort_vote(call, target, attempt, clock)
-                    if response is not None and response.failure.oid:
-                        return response
-                    if response is not None:
-                        attempts[attempt] = response.failure
-                raise attempts.timeout_error(attempt, call.kind, table)
-            if tried_in_term != table.term:
-                tried.clear()
-                tried_in_term = table.term
-            if attempt and (leader := table.leader()) is not None and leader.address != holder:
-                holder = ""
-            target = choose_leader(table, tried, holder)
-            if target is None:
-                tried.clear()
-                pause = True
-                continue
-            if attempt:
-                context.count_retry(call.kind)
-            if target.address != holder:
-                holder = ""  # the leader that holds the vote has been replaced
-            current = call if make_retry is None or holder or not (start_at or attempt) else make_retry()
-            attempt += 1
-            tried.add(target.address)
-            send: Send | None = new_tuple(Send, (target.address, current, attempt))
-            wait = min((deadline - clock()) / 2, MAX_DIRECT_WAIT_SECONDS)
-            is_overloaded = False
-            is_substitute = target.node_id != table.leader_id and not table.can_reach_leader()
-            while True:
-                outcome = yield new_tuple(Step, (send, max(0.0, wait), False))
-                send, wait = None, min(deadline - clock(), 1.0)
-                if isinstance(outcome, Response) and not outcome.event.HasField("failure"):
-                    if outcome.attempt == attempt or outcome.event.HasField("committed"):
-                        return outcome.event  # a commit confirmation is valid for any attempt
-                    continue
-                _record_attempt(attempts, outcome)
-                if isinstance(outcome, Response):
-                    if outcome.attempt != attempt:
-                        continue
-                    reason = outcome.event.failure.reason
-                    is_overloaded = reason in OVERLOAD_REASONS
-                    if is_overloaded:
-                        context.count_rejection(reason)
-                        retry_after = retry_after_seconds(outcome.event.failure, random)
-                        if reason == pb.STORAGE_FULL:
-                            deadline = min(deadline, clock() + context.disk_full_timeout)
-                    if reason in VOTE_LOST_REASONS and make_retry is not None and current is call:
-                        tried.discard(target.address)
-                    elif reason == pb.READ_ONLY and context.has_other_site:  # a new leader ends the pause
-                        left = deadline - clock()
-                        retry_after = (
-                            READ_ONLY_RETRY_SECONDS
-                            if left > 3 * READ_ONLY_RETRY_SECONDS
-                            else max(left, RETRY_CUTOFF_SECONDS)
-                        )
-                        tried.discard(target.address)
-                    elif reason in LEADER_RETRY_REASONS or (committing and reason in UNKNOWN_OUTCOME_REASONS):
-                        pause = reason != pb.NOT_LEADER or table.leader() in (None, target)
-                        if reason != pb.NOT_LEADER:
-                            tried.discard(target.address)
-                    elif committing and table.leader() not in (None, target):
-                        # The node may no longer be the leader. A transaction that it rejects because of its own
-                        # settings may have been committed by another node.
-                        pause = True
-                    elif committing and outcome.event.failure.over_quota and attempts.may_have_succeeded(attempt):
-                        # Only this leader knows of its refusal. A later leader may accept an earlier attempt.
-                        deadline = min(deadline, clock() + context.disk_full_timeout)
-                        pause = True
-                        tried.discard(target.address)
-                    else:
-                        return outcome.event
-                    break
-                if isinstance(outcome, StreamLost):
-                    if outcome.attempt == attempt:
-                        pause = True
-                        # Only the direct stream was lost, or the leader may soon be back through a relay.
-                        if target.connected or target is table.leader():
-                            tried.discard(target.address)
-                        break
-                elif deadline - clock() <= 0:
-                    break
-                elif table.term > tried_in_term and table.leader() not in (None, target):
-                    break  # there is a new leader, and the old leader may never respond
-                elif is_substitute and table.can_reach_leader() and table.leader() is not target:
-                    tried.clear()
-                    break  # the leader is back, and the replica that was tried instead may be unreachable too
-            if not is_overloaded:
-                holder = ""
-    except ClusterError as error:  # raised by this flow, or thrown into it by its driver
-        if committing and attempts.may_have_succeeded(attempt):
-            raise error_after_send(error) from error
-        raise
-
-
-def _abort_vote(
-    call: Call, leader: Replica, attempt: int, clock: Callable[[], float]
-) -> Generator[Step, FlowInput, pb.Event | None]:
-    """Abort a vote that has had no response.
-
-    If the vote was waiting for a lock, the leader first rejects it with BUSY. Returns that rejection, or None if
-    the vote was not waiting or the leader is unresponsive.
-    """
-    abort = Call("abort", pb.Abort(transaction_id=call.message.transaction_id))
-    send: Send | None = Send(leader.address, abort)
-    until = clock() + ABORT_TIMEOUT_SECONDS
-    while leader.connected and not leader.suspect and (left := until - clock()) > 0:
-        outcome = yield Step(send, min(left, 1.0))
-        send = None
-        if isinstance(outcome, Response) and outcome.attempt in (0, attempt):  # attempt 0 is the abort
-            return lock_wait_rejection(outcome.event)
-        if isinstance(outcome, StreamLost):
-            return None
-    return None
-
-
-def _record_attempt(attempts: Attempts, outcome: FlowInput) -> None:
-    """Record in `attempts` that a request was rejected, or was never sent."""
-    if isinstance(outcome, Response):
-        attempts[outcome.attempt] = outcome.event.failure
-    elif isinstance(outcome, StreamLost) and not outcome.sent:
-        attempts.setdefault(outcome.attempt, None)
 
 
 def choose_leader(table: ReplicaTable, tried: set[str], start_at: str = "") -> Replica | None:

@@ -17,6 +17,7 @@ from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.client.cluster.replicas import Environment, Replicas
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.routing import retry
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call, Flow
 from raftstorage.client.storage.read.readahead import records_by_oid, store_in_cache
@@ -355,9 +356,7 @@ class SimClient:
     async def new_oid(self) -> bytes:
         if not self._oids:
             event, _ = await self.run_flow(
-                retry.leader_flow(
-                    self.context, Call("allocate_oids", pb.AllocateOids(count=8)), LEADER_TIMEOUT_SECONDS
-                )
+                leader_flow(self.context, Call("allocate_oids", pb.AllocateOids(count=8)), LEADER_TIMEOUT_SECONDS)
             )
             first = int.from_bytes(event.oids.first)
             self._oids = [n.to_bytes(8) for n in range(first, first + event.oids.count)]
@@ -481,7 +480,7 @@ class SimClient:
         for left in reversed(range(resolving)):
             vote = retry.vote_call(work.transaction_id, work.body)
             event, voted_at = await self.run_flow(
-                retry.leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS), epoch=self._transaction_epoch
+                leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS), epoch=self._transaction_epoch
             )
             conflicts = event.vote.conflicts
             if not conflicts:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.routing import retry
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.reservations import choose_hold_seconds, reserve_flow
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import LAST_TICKET
@@ -174,7 +175,7 @@ class Contender(Teller):
 async def _send_vote(client: SimClient, work: Transaction, ticket: int) -> str:
     """Return the address of the leader that holds the vote, or "" if a reservation has turned the vote back."""
     call = retry.vote_call(work.transaction_id, work.body, ticket)
-    flow = retry.leader_flow(client.context, call, LEADER_TIMEOUT_SECONDS)
+    flow = leader_flow(client.context, call, LEADER_TIMEOUT_SECONDS)
     try:
         event, address = await client.run_flow(flow, epoch=client.invalidations.epoch)
     except Refused as refused:

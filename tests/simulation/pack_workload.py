@@ -9,7 +9,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
-from raftstorage.client.routing import retry
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 
@@ -81,7 +81,7 @@ class PackWorkload:
         message = pb.Pack(pack_id=rng.randbytes(16), tid=tid, collect=collect)
         self._client.world.log(f"{self._client.name} packs to {tid.hex()}{' and collects' if collect else ''}")
         await self._client.run_flow(
-            retry.leader_flow(self._client.context, Call("pack", message), LEADER_TIMEOUT_SECONDS)
+            leader_flow(self._client.context, Call("pack", message), LEADER_TIMEOUT_SECONDS)
         )
         self._shelves.acknowledged_packs += 1
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing import retry
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
@@ -78,7 +79,7 @@ class Subscriber:
         begun = world.now
         self._reported_at = self._reported_at or begun  # the first report may arrive even if its response is lost
         await self._client.run_flow(
-            retry.leader_flow(self._client.context, Call("subscribe", request), LEADER_TIMEOUT_SECONDS)
+            leader_flow(self._client.context, Call("subscribe", request), LEADER_TIMEOUT_SECONDS)
         )
         self._longest = max(self._longest, world.now - self._reported_at)
         if self.tid != self._reported_tid:  # packs do not wait for a subscriber that reports no progress

@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 from raftstorage.client.routing.balancer import ReplicaTable
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.retry import (
     Call,
     Context,
@@ -15,7 +16,6 @@ from raftstorage.client.routing.retry import (
     Send,
     Signal,
     Step,
-    leader_flow,
     read_flow,
 )
 from raftstorage.proto import storage_pb2 as pb

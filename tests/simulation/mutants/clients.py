@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
 from raftstorage.client.cache.memory import RecordCache
 from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.cluster.replicas import Replicas
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import leader, retry
 from raftstorage.proto import storage_pb2 as pb
 
 
 def treats_a_lost_response_as_a_rejection() -> AbstractContextManager[object]:
-    stack = ExitStack()
-    stack.enter_context(mock.patch.object(retry, "UNKNOWN_OUTCOME_REASONS", frozenset()))
-    stack.enter_context(mock.patch.object(retry, "LEADER_RETRY_REASONS", frozenset({pb.NOT_LEADER, pb.BUSY})))
-    return stack
+    rules = [rule for rule in leader.REJECTION_RULES if rule.action is not leader.BACK_OFF]
+    return mock.patch.object(leader, "REJECTION_RULES", rules)
 
 
 def treats_a_timeout_as_a_rejection() -> AbstractContextManager[object]:

@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.routing.balancer import ReplicaTable
+from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.retry import (
     Backoff,
     Call,
@@ -16,7 +17,6 @@ from raftstorage.client.routing.retry import (
     Response,
     Signal,
     StreamLost,
-    leader_flow,
     read_flow,
 )
 from raftstorage.proto import storage_pb2 as pb
