@@ -32,6 +32,8 @@ OVERHEAD_BYTES = 350
 MAX_REVISIONS_PER_OBJECT = 32
 #: The number of objects for which the tid of the latest change is tracked.
 MAX_TRACKED_CHANGES = 20_000
+#: The number of invalidations of cached objects that are kept for read-ahead.
+MAX_OUTDATED = 4000
 #: A record larger than the cache size divided by this number is not cached.
 _MAX_RECORD_DIVISOR = 8
 _SMALL_QUEUE_DIVISOR = 10  # 10% of the cache is for records that were used only once
@@ -148,6 +150,7 @@ class RecordCache:
         self._count = 0
         self._ghosts: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()  # keys recently evicted from `_small`
         self._recent_changes: OrderedDict[bytes, bytes] = OrderedDict()  # oid -> its latest tid, in tid order
+        self._outdated: deque[tuple[bytes, bytes]] = deque(maxlen=MAX_OUTDATED)  # (tid, oid), in tid order
         self._invalidated_through = self._tracked_after = Z64
         self._rolled_back = MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
         self._resumed_at = Z64  # A response as of an earlier tid may be from before the latest rollback.
@@ -196,6 +199,7 @@ class RecordCache:
                 changed.move_to_end(oid)
                 cached = entries.get(oid)
                 if cached is not None:
+                    self._outdated.append((tid, oid))
                     if self._dirty is not None:
                         self._mark_dirty(oid)
                     if cached.next_serial is None and cached.serial < tid:
@@ -207,6 +211,24 @@ class RecordCache:
                     # method.
                     del changed[oldest]
             self._invalidated_through = max(self._invalidated_through, tid)
+
+    def take_outdated(self, before: bytes, limit: int) -> list[bytes]:
+        """Return up to `limit` objects that are outdated at tid `before`, in the order of their invalidations.
+
+        Each invalidation is examined only once, so the cost does not depend on the number of calls.
+        """
+        found: dict[bytes, None] = {}
+        with self._lock:
+            outdated = self._outdated
+            while outdated and outdated[0][0] < before and len(found) < limit:
+                if self.is_outdated(oid := outdated.popleft()[1], before):
+                    found[oid] = None
+        return list(found)
+
+    def is_outdated(self, oid: bytes, before: bytes) -> bool:
+        """Return whether an object's latest cached revision was replaced before the tid `before`."""
+        entry = self._entries.get(oid)
+        return entry is not None and entry.next_serial is not None and entry.next_serial < before
 
     def unchanged_since(self, oid: bytes, as_of: bytes) -> bytes:
         """Return the earliest tid from which the object is known to be unchanged up to `as_of`."""
@@ -345,6 +367,7 @@ class RecordCache:
             self._small.clear()
             self._main.clear()
             self._ghosts.clear()
+            self._outdated.clear()
             self._prefetched_bytes = self._small_bytes = self._bytes = self._count = 0
             self._dirty = None
 

@@ -80,7 +80,11 @@ class Loader:
                 ahead.on_expected_hit(oid, cached.data, before)
             # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
             return cached[:] if not clamped else (cached.data, cached.serial, None)
-        siblings = ahead.choose_siblings(oid, before) if ahead is not None and ahead.max_objects else None
+        siblings = None
+        if ahead is not None and ahead.max_objects:
+            if self.cache.is_outdated(oid, before):
+                ahead.refresh_outdated(oid, before)
+            siblings = ahead.choose_siblings(oid, before)
         try:
             record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids, epoch)
         except RequestRefused:

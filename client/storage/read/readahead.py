@@ -8,6 +8,9 @@ follows such references itself, because a BTree bucket may be referenced only by
 
 Every batch is paid from the `Credit` of the referring record's class, which grows when fetched records are used.
 
+An application that loads an invalidated record again often needs the other invalidated records too. So such a miss
+also starts a *refresh*: a batch of the cached records that have been invalidated. Refreshes have their own credit.
+
 In a long scan of a node on the same host, most records go into a scan buffer instead of the cache, because caching
 a record costs as much as fetching it again. Records that are scanned a second time are cached.
 """
@@ -94,13 +97,13 @@ class _Batch:
 
     __slots__ = ("arrived", "arriving", "count", "credit", "leaves", "requested", "scan", "unused")
 
-    def __init__(self, oids: Iterable[bytes], scan: _Scan | None) -> None:
+    def __init__(self, oids: Iterable[bytes], scan: _Scan | None, credit: Credit | None = None) -> None:
         self.requested = list(oids)
         self.unused = set(self.requested)
         self.count = len(self.unused)
         self.leaves: Container[bytes] = ()
         self.scan = scan
-        self.credit = None if scan is None else scan.credit
+        self.credit = credit if scan is None else scan.credit
         self.arriving = False
         self.arrived = threading.Event()
 
@@ -197,6 +200,7 @@ class ReadAhead:
         self._completed: deque[tuple[_Batch, dict[bytes, bytes], dict[bytes, RevisionData], int]] = deque()
         self._lock = threading.Lock()
         self._referrers = ReferrerTable()
+        self._refresh_credit = Credit()
         self._initial_window = min(MAX_SIBLINGS, self.max_objects)  # of the latest miss, for the statistics
         self._record_bytes = 500.0  # moving average of the fetched records' size
         self._fetched = self._used = 0
@@ -224,6 +228,22 @@ class ReadAhead:
             with self._lock:
                 # Stop expecting the batch, so that loads of its other objects do not wait too.
                 self._forget(batch)
+
+    def refresh_outdated(self, oid: bytes, before: bytes) -> None:
+        """Handle a cache miss on an invalidated record: request the other outdated records in the background."""
+        with self._lock:
+            self._process_completed()
+            credit = self._refresh_credit
+            credit.record_miss(is_in_order=False)
+            limit = self._limit_batch(MAX_BATCH_OBJECTS, credit) if credit.balance >= _MIN_START_CREDIT else 0
+        as_of = previous_tid(before)
+        # In an old snapshot, the cache would reject most records.
+        if not (limit and self._cache.is_tracking_since(as_of) and self._cluster.is_applied(as_of)):
+            return
+        outdated = self._cache.take_outdated(before, limit)
+        with self._lock:
+            if oids := [each for each in outdated if each != oid and not self._is_in_flight(each)]:
+                self._send(pb.LoadMany(oids=oids, before=before), None)
 
     def choose_siblings(self, oid: bytes, before: bytes) -> Siblings | None:
         """Handle a cache miss, and return the objects to fetch with the missed object, if any."""
@@ -466,13 +486,14 @@ class ReadAhead:
             self._forget(batches.popleft())
         return batch
 
-    def _send(self, many: pb.LoadMany, scan: _Scan, *, yields: bool = False) -> _Batch:
-        batch = self._track(_Batch(many.oids, scan))
+    def _send(self, many: pb.LoadMany, scan: _Scan | None, *, yields: bool = False) -> _Batch:
+        """Request a batch of `scan`, or a refresh if `scan` is None. The caller holds the lock."""
+        batch = self._track(_Batch(many.oids, scan, self._refresh_credit))
         self.expected.update(dict.fromkeys(batch.unused, batch))
         many.at_least = as_of = previous_tid(many.before)
         many.in_columns = True
         epoch = self._cluster.invalidations.accepted_epoch
-        is_long = self._is_long(scan)
+        is_long = scan is not None and self._is_long(scan)
 
         def arrived(event: pb.Event | None) -> None:
             batch.arriving = True

@@ -535,3 +535,59 @@ def test_prefetch_fetches_all_that_fits_and_skips_unsaved_objects(
                 in expected
             )
             assert storage._loader.read_ahead.stats().brought * 10_000 < 2 * cache_size
+
+
+def add_to_values(db: ZODB.DB, amount: int) -> None:
+    with db.transaction() as connection:
+        for value in connection.root()["list"]:
+            value.number += amount
+
+
+def open_warm_reader(open_db: Callable[..., ZODB.DB], **options: Any) -> tuple[ZODB.DB, list[bytes]]:
+    """Return a database that has cached the list's values but knows no references to them, and their oids."""
+    with open_db().transaction() as connection:
+        oids = [value._p_oid for value in connection.root()["list"]]
+    reader = open_db(consistency="linearizable", warm_start=False, **options)
+    read_values(reader, oids)
+    return reader, oids
+
+
+def read_values(db: ZODB.DB, oids: list[bytes]) -> list[int]:
+    with db.transaction() as connection:
+        return numbers(map(connection.get, oids))
+
+
+@pytest.mark.parametrize(("limit", "most_requests"), [(1000, 2), (50, 12), (0, VALUES)])
+def test_invalidated_records_are_refreshed_together(
+    filled: Any, open_db: Callable[..., ZODB.DB], rng: random.Random, limit: int, most_requests: int
+) -> None:
+    reader, oids = open_warm_reader(open_db, read_ahead=limit)
+    for added in (1, 2):
+        add_to_values(open_db(), 1)
+        earlier, order = served(filled), rng.sample(range(VALUES), VALUES)
+        assert read_values(reader, [oids[at] for at in order]) == [at + added for at in order]
+        requests = served(filled) - earlier
+        assert bool(requests["load_many"]) == bool(limit)
+    assert requests["load_before"] + requests["load_many"] <= most_requests  # the first round has earned credit
+
+
+def test_a_reader_that_uses_no_refreshed_records_stops_fetching_them(open_db: Callable[..., ZODB.DB]) -> None:
+    (reader, oids), writer = open_warm_reader(open_db), open_db()
+    for added in range(1, 21):
+        add_to_values(writer, 1)
+        assert read_values(reader, oids[:1]) == [added]
+    assert 0 < reader.storage._loader.read_ahead.stats().brought <= referrers._INITIAL_CREDIT
+
+
+def test_a_refresh_serves_its_snapshot_and_leaves_later_invalidations(
+    filled: Any, open_db: Callable[..., ZODB.DB]
+) -> None:
+    (reader, oids), writer = open_warm_reader(open_db), open_db()
+    add_to_values(writer, 1)
+    with reader.transaction() as connection:
+        add_to_values(writer, 1)
+        read_values(reader, [])  # receives the second invalidation
+        assert numbers(map(connection.get, oids)) == list(range(1, VALUES + 1))
+    earlier = served(filled)
+    assert read_values(reader, oids) == list(range(2, VALUES + 2))
+    assert (served(filled) - earlier)["load_before"] == 1
