@@ -22,8 +22,9 @@ else:
     from ZODB import POSException, blob, interfaces
     from ZODB.BaseStorage import DataRecord, TransactionRecord
     from ZODB.broken import Broken, BrokenModified, PersistentBroken, persistentBroken, rebuild
-    from ZODB.ConflictResolution import ConflictResolvingStorage
     from ZODB.Connection import TransactionMetaData
+
+    from .conflict_resolution import ConflictResolvingStorage
 
     # ZODB has this exception only from version 6.4 on. Add it, so that `POSException` is complete in every case.
     if not hasattr(POSException, "StateLoadError"):

@@ -15,6 +15,7 @@ from numbers import Number
 from typing import Any
 
 from raftstorage.client.zodb import Broken, POSException
+from raftstorage.client.zodb.bucket_merge import ReferenceFormat, find_resolver
 from raftstorage.client.zodb.pickles import Pickler, replace_fallback_names
 
 from .classes import ClassResolver
@@ -168,7 +169,9 @@ class ConflictResolver:
 
         try:
             meta, new = read(data)
-            resolve: Any = getattr(self._classes.instantiate(meta), "_p_resolveConflict", None)
+            resolve = find_resolver(
+                self._classes.instantiate(meta), ReferenceFormat(PersistentReference, _persistent_id)
+            )
             if resolve is not None or (recomputes_entries.get() and INDEXED in attributes_in(new)):
                 old, theirs = storage.loadSerial(oid, base), committed_data or storage.loadSerial(oid, committed)
                 state = _merge_states(lambda: [read(each)[1] for each in (old, theirs, data)], resolve)

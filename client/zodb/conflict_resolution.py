@@ -1,0 +1,63 @@
+"""ZODB's conflict resolution, with `bucket_merge` for the mappings of BTrees. This module requires ZODB."""
+
+from __future__ import annotations
+
+import logging
+from io import BytesIO
+from typing import Any
+
+from ZODB import ConflictResolution as zodb  # noqa: N813
+from ZODB.POSException import ConflictError
+
+from .bucket_merge import ReferenceFormat, find_resolver, mapping_kind
+from .pickles import PROTOCOL
+
+REFERENCES = ReferenceFormat(zodb.PersistentReference, zodb.persistent_id)
+
+log = logging.getLogger(__name__)
+
+
+class ConflictResolvingStorage(zodb.ConflictResolvingStorage):  # type: ignore[misc]
+    """A base class that leaves all other classes to ZODB, which has no hook for replacing a class's merge."""
+
+    def tryToResolveConflict(  # noqa: N802
+        self,
+        oid: bytes,
+        committedSerial: bytes,  # noqa: N803 - ZODB's names
+        oldSerial: bytes,  # noqa: N803
+        newpickle: bytes,
+        committedData: bytes = b"",  # noqa: N803
+    ) -> Any:
+        data = self._crs_untransform_record_data(newpickle)
+        try:
+            references = zodb.PersistentReferenceFactory()
+            unpickler = zodb.PersistentUnpickler(zodb.find_global, references.persistent_load, BytesIO(data))
+            meta = unpickler.load()
+            if (mapping := _create_mapping(meta)) is not None:
+                resolve: Any = find_resolver(mapping, REFERENCES)
+                old = zodb.state(self, oid, oldSerial, references)
+                theirs = zodb.state(self, oid, committedSerial, references, committedData)
+                return self._crs_transform_record_data(_dump_record(meta, resolve(old, theirs, unpickler.load())))
+        except (ConflictError, zodb.BadClassName) as error:
+            log.debug("object %s: conflict could not be resolved: %s", oid.hex(), error)
+        except Exception:  # as in ZODB, report a ConflictError, the only error that the application can retry
+            log.exception("object %s: conflict resolution raised an exception", oid.hex())
+        else:
+            return super().tryToResolveConflict(oid, committedSerial, oldSerial, newpickle, committedData)
+        raise ConflictError(oid=oid, serials=(committedSerial, oldSerial), data=data)
+
+
+def _create_mapping(meta: Any) -> object | None:
+    """Return an empty instance of the class in a record's first pickle, if `bucket_merge` merges that class."""
+    cls, arguments = meta if isinstance(meta, tuple) else (meta, None)
+    if isinstance(cls, tuple):
+        cls = zodb.find_global(*cls)
+    return cls.__new__(cls, *(arguments or ())) if isinstance(cls, type) and mapping_kind(cls) else None
+
+
+def _dump_record(meta: Any, state: Any) -> bytes:
+    file = BytesIO()
+    pickler = zodb.PersistentPickler(zodb.persistent_id, file, PROTOCOL)
+    pickler.dump(meta)
+    pickler.dump(state)
+    return file.getvalue()
