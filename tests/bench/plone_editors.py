@@ -110,12 +110,17 @@ _resources = ExitStack()
 
 
 def add_page(folder, application=None, slow_seconds=0.0):
-    rng, began = random.Random(), time.monotonic()
+    rng = random.Random()
+    document = site.make_document(rng, f"d{rng.getrandbits(48)}")
+    return save(site.folder_url(folder), document, "POST", application, slow_seconds)
+
+
+def save(url, body, method, application=None, slow_seconds=0.0):
+    began = time.monotonic()
     errors = _current_request.errors = []
     _current_request.slow_seconds = slow_seconds
     try:
-        document = site.make_document(rng, f"d{rng.getrandbits(48)}")
-        site.request(site.folder_url(folder), document, application=application)
+        site.request(url, body, method, application)
     except (RuntimeError, ConflictError):
         if not errors or not issubclass(errors[-1], ConflictError):
             raise
@@ -149,9 +154,10 @@ def select_storage(name, open_storage, threads, blob_dir):
 
 def close_storages():
     _resources.close()
+    _databases.clear()
 
 
-def run_users(load, variant, folders, limit, done):
+def run_users(load, variant, folders, limit, done, edit=add_page):
     """Run an editor for each of `folders`, and the readers, until `done` is set or for `limit` requests each."""
     from ZPublisher.WSGIPublisher import publish_module
 
@@ -168,9 +174,7 @@ def run_users(load, variant, folders, limit, done):
 
     read = partial(site.request, PAGE, application=application)
     with ThreadPoolExecutor(load.threads) as threads, ThreadPoolExecutor(load.editors + load.readers) as users:
-        editors = [
-            users.submit(repeat, partial(add_page, each, application), load.pause_seconds) for each in folders
-        ]
+        editors = [users.submit(repeat, partial(edit, each, application), load.pause_seconds) for each in folders]
         readers = [users.submit(repeat, read, READER_PAUSE_SECONDS) for _ in range(load.readers)]
         return Result(
             [[request._replace(began_at=began) for request, began, _ in each.result()] for each in editors],

@@ -140,27 +140,49 @@ def build_site(directory: Path) -> None:
     """Create Data.fs and its blobs in `directory`. Plone must be running."""
     with serve_from(open_site_file(directory, read_only=False)) as db:
         with closing(db.open()) as connection:
-            _add_content(connection.root()["Application"])
+            application = connection.root()["Application"]
+            application.acl_users.userFolderAddUser("admin", "admin", ["Manager"], [])
+            with act_as_administrator(application) as app:
+                _add_content(app)
         request(document_url(0))  # Plone writes during the first request that a site serves
         db.pack()
 
 
-def _add_content(application: Any) -> None:
+@contextmanager
+def act_as_administrator(application: Any) -> Iterator[Any]:
+    """Yield Zope's application object, wrapped in a request of the administrator."""
     from AccessControl.SecurityManagement import newSecurityManager, noSecurityManager
+    from Testing.makerequest import makerequest
+    from zope.component.hooks import setSite
+    from zope.globalrequest import clearRequest, setRequest
+
+    app = makerequest(application)
+    setRequest(app.REQUEST)
+    newSecurityManager(None, app.acl_users.getUser("admin").__of__(app.acl_users))
+    try:
+        yield app
+    finally:
+        setSite(None)
+        noSecurityManager()
+        clearRequest()
+
+
+def enter_site(app: Any) -> Any:
+    """Return the Plone site, and activate its components."""
+    from zope.component.hooks import setSite
+
+    setSite(app.site)
+    return app.site
+
+
+def _add_content(app: Any) -> None:
     from plone.app.textfield.value import RichTextValue
     from plone.dexterity.utils import createContentInContainer
     from Products.CMFPlone.factory import addPloneSite
-    from Testing.makerequest import makerequest
-    from zope.component.hooks import setSite
-    from zope.globalrequest import setRequest
 
-    app, rng = makerequest(application), random.Random(2)
-    setRequest(app.REQUEST)
-    app.acl_users.userFolderAddUser("admin", "admin", ["Manager"], [])
-    newSecurityManager(None, app.acl_users.getUser("admin").__of__(app.acl_users))
     profiles = tuple(f"{name}:default" for name in PROFILES)
     addPloneSite(app, "site", title="Benchmark", default_language="en", extension_ids=profiles)
-    setSite(site := app.site)
+    site, rng = enter_site(app), random.Random(2)
 
     def add(container: Any, kind: str, name: str, **fields: object) -> Any:
         fields |= {"id": name, "title": make_text(rng, 4), "description": make_text(rng, 15)}
@@ -177,8 +199,6 @@ def _add_content(application: Any) -> None:
         if number % 10 == 0:
             transaction.commit()
     transaction.commit()
-    setSite(None)
-    noSecurityManager()
 
 
 def main(directory: Path) -> None:

@@ -1,0 +1,73 @@
+"""Checks that a Plone site's BTrees are intact, and that its catalog answers as a rebuilt catalog does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import transaction
+import ZODB
+from BTrees.check import check
+from ZODB.serialize import referencesf
+from ZODB.utils import get_pickle_metadata, load_current, z64
+
+from tests.bench import plone_site as site
+
+
+def check_trees(db: ZODB.DB) -> int:
+    """Check every reachable tree, and return their number. Raises AssertionError if a tree is corrupt."""
+    pending, seen, count = [z64], {z64}, 0
+    with db.transaction() as connection:
+        while pending:
+            data, _ = load_current(db.storage, oid := pending.pop())
+            pending += (new := set(referencesf(data)) - seen)
+            seen |= new
+            module, name = get_pickle_metadata(data)
+            if module.startswith("BTrees.") and name.endswith(("BTree", "TreeSet")):
+                tree = connection.get(oid)
+                check(tree)
+                count += 1
+                if tree:
+                    tree._check()
+    return count
+
+
+def compare_with_rebuilt_catalog(db: ZODB.DB) -> int:
+    """Return the number of answers that were compared. Raises AssertionError if any differ. Commits nothing."""
+    with closing(db.open()) as connection, site.act_as_administrator(connection.root()["Application"]) as app:
+        try:
+            catalog = site.enter_site(app).portal_catalog
+            merged = dict(_query_catalog(catalog))
+            catalog.clearFindAndRebuild()
+            rebuilt = dict(_query_catalog(catalog))
+        finally:
+            transaction.abort()
+    different = [key for key in merged.keys() | rebuilt.keys() if merged.get(key) != rebuilt.get(key)]
+    examples = [(key, merged.get(key), rebuilt.get(key)) for key in different[:5]]
+    assert not different, f"{len(different)} answers differ from the rebuilt catalog's, such as {examples}"
+    return len(merged)
+
+
+def _query_catalog(catalog: Any) -> Iterator[tuple[object, object]]:
+    """Yield queries and their answers. Answers have paths, because a rebuild assigns other record ids."""
+    brains = catalog.unrestrictedSearchResults(path="/site")  # also processes the indexing queue
+    paths = {brain.getRID(): brain.getPath() for brain in brains}
+    yield "size", len(catalog)
+    for brain in brains:
+        for column in catalog.schema():
+            yield ("metadata", brain.getPath(), column), repr(brain[column])
+    for index in catalog.getIndexObjects():
+        name = index.getId()
+        yield ("objects", name), index.numObjects()
+        if index.meta_type == "ZCTextIndex":
+            for word in index.getLexicon().words():
+                if scores := index.index.search(word):
+                    yield (name, word), {paths[rid]: score for rid, score in scores.items()}
+            for rid, path in paths.items():
+                yield (name, "words", path), index.getEntryForObject(rid)
+        elif index.meta_type in ("FieldIndex", "KeywordIndex", "BooleanIndex", "UUIDIndex", "DateIndex"):
+            for value, rids in index.items():
+                yield (name, value), sorted(paths[rid] for rid in rids)
+    for path in paths.values():
+        yield ("children", path), sorted(each.getPath() for each in catalog(path={"query": path, "depth": 1}))
