@@ -30,7 +30,7 @@ _STATE_METHODS = ("_p_resolveConflict", "__getstate__", "__setstate__")
 
 
 class ReferenceFormat(NamedTuple):
-    """The class that stands for persistent objects in a state, and the function that returns the stored reference."""
+    """The class that stands for a persistent object in a state, and the function that returns its reference."""
 
     placeholder_class: type
     persistent_id: Callable[[Any], Any]
