@@ -69,6 +69,7 @@ def leader_message(driver: DatabaseDriver, level: int, committed: Membership, da
         level=level,
         history=timeline_id(database_id, committed.history),
         past=[timeline_id(database_id, each) for each in committed.past],
+        given_up=[timeline_id(database_id, each) for each in committed.given_up],
         standing=site_role if site_role.site or site_role.takeover else None,
     )
 

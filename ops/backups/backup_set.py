@@ -178,7 +178,7 @@ class BackupSet:
         else:  # only runs that did not complete can have saved it
             named = [each.id for each in members if each.name == name]
             if len(named) != 1:
-                known = ", ".join(f"{each.name} ({each.id})" if each.id else each.name for each in members)
+                known = ", ".join(named or [each.name for each in members])
                 problem = "several backups" if named else "no backup"
                 raise ValueError(f"{self.store.name} has {problem} of a database {name!r}. It has: {known}")
             (database_id,) = named

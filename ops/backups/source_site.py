@@ -103,17 +103,24 @@ def require_same_database(archive: Archive, cluster: Cluster) -> None:
 
 
 def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
-    """Return whether the cluster was recovered, and nothing shows that it has replaced the backup's source.
+    """Return whether the cluster may be a test copy of the backup's source, which may still be running.
 
-    A test copy and the survivor of a lost majority are recovered in the same way. Only the operator knows whether
-    the original cluster still runs. A secondary site is exempt, because it commits nothing of its own.
+    A test copy starts in the same way as the survivor of a lost majority, or as a single node that was moved to
+    another disk. Only the operator can tell them apart. These need no confirmation:
+
+    - A secondary site, because it commits nothing of its own.
+    - A site that was promoted after the backup's last run, because the promotion is the confirmation.
+    - A cluster in which one of several voters was moved, because that copy runs only with the other voters.
     """
-    site = cluster.site
-    if not (site.leader.past and site.accepts_writes) or manifest.history in ("", cluster.history):
+    site, leader = cluster.site, cluster.site.leader
+    if not site.accepts_writes or manifest.history in ("", cluster.history):
         return False
-    # Unless an earlier timeline of this cluster wrote the backup, another site did.
-    is_known = manifest.origin == cluster.history or primary_promoted_at(cluster) > manifest.promoted
-    return manifest.history in site.leader.past or not is_known
+    if primary_promoted_at(cluster) > manifest.promoted:
+        return False
+    forked_from = leader.given_up if sum(not each.learner for each in leader.members) > 1 else leader.past
+    if manifest.history in leader.past:
+        return manifest.history in forked_from
+    return bool(forked_from) and manifest.origin != cluster.history  # a secondary site has written the backup
 
 
 def require_adopted(archive: Archive, cluster: Cluster) -> None:

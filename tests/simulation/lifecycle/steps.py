@@ -20,6 +20,7 @@ from raftstorage.client.cluster import admin, gc_marker
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
+from raftstorage.ops.backups.adoption import adopt_backups
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database, restore_databases
 from raftstorage.ops.backups.in_place import restore_in_place
@@ -62,6 +63,7 @@ class Steps:
         self._follower_connections = ExitStack()
         self._follows_backup = False
         self._volume: Any = None
+        self._may_need_adoption = False  # the primary was recovered or copied since its promotion
         self._packs = 0
         self._excused: set[str] = set()  # the databases whose copies may refuse although no transaction was lost
         self._rolled_forward: set[str] = set()  # a pack can remove the only proof for these databases
@@ -219,6 +221,7 @@ class Steps:
         for name in NAMES if how == "block device" else ():  # no node can know of the oids that it has lost
             self._models[name].issued = set(issued[name])
         self._counts["recoveries" if how == "recover" else "rollbacks"] += 1
+        self._may_need_adoption |= how != "block device"
 
     def replace_copies(self) -> None:
         """Start a new backup and a new secondary site, as the refusals advise."""
@@ -234,6 +237,9 @@ class Steps:
         return BackupSet(open_store(self._location))
 
     def back_up(self) -> None:
+        if self._may_need_adoption:
+            with suppress(BackupError):  # the run then refuses too
+                adopt_backups(self._location, self._primary.address, TIMEOUT_SECONDS, dry_run=False)
         backups = self._backups()
         before = {name: backups.find_database(self._primary.cluster(name)) for name in NAMES}
         saved = {name: Z64 if each is None else each.manifest.last for name, each in before.items()}
@@ -456,5 +462,6 @@ class Steps:
         assert self._secondary is not None
         self._stop_followers()
         self._primary, self._secondary, self._volume = self._secondary, self._primary, None
+        self._may_need_adoption = False
         self._primary.disconnect()
         self._secondary.disconnect()

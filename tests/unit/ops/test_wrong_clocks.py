@@ -145,6 +145,11 @@ def site(built: tuple[str, Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     return Site(tmp_path / "site", original.asked, original.tid, original.now)
 
 
+def continue_backup(site: Site) -> None:
+    command("backup", "adopt", site.backup, "--from", site.address, "--yes")  # each test has a copy of the node
+    command("backup", "make", site.backup, "--from", site.address)
+
+
 def read_at(site: Site, at: str) -> int:
     return read_value(site.address, site.when if at[4] == "-" else bytes.fromhex(at))
 
@@ -255,7 +260,7 @@ def test_deletions_go_on_and_keep_the_state_of_their_cutoff(
     else:
         clock = SimulatedTime(monkeypatch, START)
         clock.set(site.asked + 2 * DAY)
-        command("backup", "make", site.backup, "--from", site.address)
+        continue_backup(site)
         clock.date_files(Path(site.backup))
         command("backup", "prune", site.backup, "--keep", "2d")
         assert read_backup(site, site.tid.hex()) == 2
@@ -281,7 +286,7 @@ def test_a_clock_that_is_a_year_ahead_deletes_nothing(
 ) -> None:
     clock = SimulatedTime(monkeypatch, START)
     clock.set(site.now + 400 * DAY)
-    command("backup", "make", site.backup, "--from", site.address)
+    continue_backup(site)
     if witness == "the node":
         monkeypatch.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
         command("pack", "--addresses", site.address, "--days", "7")

@@ -145,7 +145,7 @@ def test_time_spent_waiting_for_the_commit_lock_counts_towards_the_timeout(
         transaction = TransactionMetaData()
         try:
             storage.tpc_begin(transaction)
-            storage.store(b"\0" * 8, b"\0" * 8, b"data", "", transaction)
+            storage.store(b"\0" * 7 + b"\1", b"\0" * 8, b"data", "", transaction)
             storage.tpc_vote(transaction)
         except rc.ClientDisconnected as error:
             errors.append(str(error))

@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 from persistent.mapping import PersistentMapping
+from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.read import warm_start
@@ -186,6 +187,7 @@ def test_malformed_requests_are_refused(connect):
 def test_commands_neither_warm_up_nor_report(hosting, monkeypatch):
     monkeypatch.setattr(warm_start.WarmStart, "__init__", lambda *_: pytest.fail("a command starts warm"))
     addresses = f"{hosting.addresses}/shop"
+    open_database(addresses, warm_start=False).close()  # no command creates the root
     for location in (addresses, f"raftstorage://{addresses}"):
         hosting.enter_context(open_objects(location, NEVER))
         hosting.enter_context(open_read_only(location, NEVER))
