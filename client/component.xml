@@ -18,8 +18,8 @@
     <multikey name="server" attribute="server" datatype="string" required="no">
       <description>
         Addresses (host:port) of one or more nodes of the cluster. Separate several addresses with spaces or
-        commas, or repeat the key. The other nodes are discovered automatically. Exactly one of server and
-        directory is required.
+        commas, or repeat the key. The other nodes are discovered automatically. Exactly one of server,
+        directory and uri is required.
       </description>
     </multikey>
 
@@ -27,6 +27,13 @@
       <description>
         The directory of an embedded database, instead of server. Several processes can share the directory unless
         exclusive is on. Requires raftstorage[node].
+      </description>
+    </key>
+
+    <key name="uri" datatype="string" required="no">
+      <description>
+        The database in any form that RAFTSTORAGE_URI accepts, instead of server or directory. The URI's parameters
+        override the section's keys.
       </description>
     </key>
 

@@ -12,6 +12,7 @@ from ZODB.config import BaseConfig
 from ..options import parse_servers
 from .compat import translate_keys
 from .options import OPTIONS, open_storage
+from .uri import parse_storage_uri
 
 if TYPE_CHECKING:
     from ..storage import ClientStorage
@@ -31,25 +32,34 @@ class RaftStorageSection(BaseConfig):  # type: ignore[misc]
                 raise ValueError("`tls` and <ssl> both specify certificates: use only one of them")
             self.options["tls"] = config.ssl
         self._ignored = translate_keys({name: texts[-1] for name, texts in config.others.items()}, self.options)
-        if bool(config.server) == bool(config.directory):
-            raise ValueError("<raftstorage> requires exactly one of `server` and `directory`")
-        self.addresses: str | tuple[str, ...] = (
-            f"embedded:{config.directory}" if config.directory else parse_servers(" ".join(config.server))
-        )
+        if config.uri == "":
+            raise ValueError("`uri` is empty: give the database's addresses, usually in RAFTSTORAGE_URI")
+        if sum(map(bool, (config.server, config.directory, config.uri))) != 1:
+            raise ValueError("<raftstorage> requires exactly one of `server` and `directory`, or a `uri` instead")
+        self.addresses: str | tuple[str, ...]
+        if config.uri:
+            self.addresses, overrides, ignored = parse_storage_uri(config.uri)
+            self.options |= overrides
+            self._ignored += ignored
+        elif config.directory:
+            self.addresses = f"embedded:{config.directory}"
+        else:
+            self.addresses = parse_servers(" ".join(config.server))
+        is_embedded = isinstance(self.addresses, str)
         if "blob_dir" not in self.options and (
             "blob_cache_size" in self.options or self.options.get("shared_blob_dir")
         ):
             raise ValueError("blob-cache-size and shared-blob-dir require blob-dir")
-        if not config.directory and {"max_record_bytes", "max_transaction_bytes"} & self.options.keys():
+        if not is_embedded and {"max_record_bytes", "max_transaction_bytes"} & self.options.keys():
             raise ValueError(
                 "max-record-bytes and max-transaction-bytes require `directory`: in a cluster, set these "
                 "limits on the nodes"
             )
-        if not config.directory and "blob_store" in self.options:
+        if not is_embedded and "blob_store" in self.options:
             raise ValueError("blob-store requires `directory`: in a cluster, set --blob-store on the nodes")
-        if not config.directory and self.options.get("exclusive"):
+        if not is_embedded and self.options.get("exclusive"):
             raise ValueError("exclusive requires `directory`: a cluster cannot be restricted to one client")
-        if config.directory and {"tls", "token_file"} & self.options.keys():
+        if is_embedded and {"tls", "token_file"} & self.options.keys():
             raise ValueError(
                 "tls, token-file and <ssl> require `server`: an embedded database has no network connection"
             )

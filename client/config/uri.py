@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
-from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME
+from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME, is_embedded
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.text import parse_boolean
 
@@ -39,8 +39,7 @@ def resolve_cluster(uri: str, **defaults: Any) -> Resolved:
     Raises:
         ValueError: The URI or one of its options is invalid.
     """
-    location, query = _split(uri, CLUSTER_SCHEME)
-    return _resolve(parse_servers(location.removesuffix("/")), query, uri, defaults)
+    return _resolve(uri, *_split_cluster(uri), defaults)
 
 
 def resolve_embedded(uri: str, **defaults: Any) -> Resolved:
@@ -56,11 +55,37 @@ def resolve_embedded(uri: str, **defaults: Any) -> Resolved:
     Raises:
         ValueError: The URI or one of its options is invalid.
     """
+    return _resolve(uri, *_split_embedded(uri), defaults)
+
+
+def parse_storage_uri(uri: str) -> tuple[str | tuple[str, ...], dict[str, Any], list[str]]:
+    """Parse any form that RAFTSTORAGE_URI accepts: addresses, `embedded:DIR` or a URI.
+
+    Returns the addresses, the storage options and the descriptions of the ignored parameters. Raises ValueError if
+    the URI is invalid, or has a parameter that is not a storage option.
+    """
+    if "://" not in uri:
+        return uri if is_embedded(uri) else parse_servers(uri), {}, []
+    addresses, query = _split_embedded(uri) if uri.startswith(EMBEDDED_SCHEME) else _split_cluster(uri)
+    options, ignored, rest = _parse_query(query, uri)
+    if rest:
+        raise ValueError(
+            f"{uri}: not a storage option: {', '.join(sorted(rest))}. Correct or remove the parameter"
+        )
+    return addresses, options, ignored
+
+
+def _split_cluster(uri: str) -> tuple[tuple[str, ...], str]:
+    location, query = _split(uri, CLUSTER_SCHEME)
+    return parse_servers(location.removesuffix("/")), query
+
+
+def _split_embedded(uri: str) -> tuple[str, str]:
     directory, query = _split(uri, EMBEDDED_SCHEME)
     if not directory:
         raise ValueError(f"{uri}: no directory given")
     path = os.path.normpath(directory)  # normpath keeps a leading double slash
-    return _resolve(f"embedded:{path.replace('//', '/')}", query, uri, defaults)
+    return f"embedded:{path.replace('//', '/')}", query
 
 
 def _split(uri: str, scheme: str) -> tuple[str, str]:
@@ -70,31 +95,35 @@ def _split(uri: str, scheme: str) -> tuple[str, str]:
     return location, query
 
 
-def _resolve(addresses: str | tuple[str, ...], query: str, uri: str, defaults: Mapping[str, Any]) -> Resolved:
-    database = dict(parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query)))
+def _resolve(uri: str, addresses: str | tuple[str, ...], query: str, defaults: Mapping[str, Any]) -> Resolved:
+    options, ignored, database = _parse_query(query, uri)
     try:
         demo = parse_boolean(database.pop("demostorage", "no"))
     except ValueError as error:
         raise ValueError(f"{uri}: demostorage: {error}") from None
-    options = {}
-    for name, convert in OPTIONS.items():
-        if name in database:
-            try:
-                options[name] = convert(database.pop(name))
-            except ValueError as error:
-                raise ValueError(f"{uri}: {name}: {error}") from None
-    try:
-        ignored = translate_keys(
-            {name: database.pop(name) for name in list(database) if is_compat_key(name)}, options
-        )
-    except ValueError as error:
-        raise ValueError(f"{uri}: {error}") from None
 
     def make() -> Any:
         storage = open_storage(addresses, {**defaults, **options}, ignored)
         return _wrap_in_demo_storage(storage) if demo else storage
 
     return make, database
+
+
+def _parse_query(query: str, uri: str) -> tuple[dict[str, Any], list[str], dict[str, str]]:
+    """Return the storage options, the descriptions of the ignored parameters, and the remaining parameters."""
+    rest = dict(parse_qsl(query, keep_blank_values=True, strict_parsing=bool(query)))
+    options = {}
+    for name, convert in OPTIONS.items():
+        if name in rest:
+            try:
+                options[name] = convert(rest.pop(name))
+            except ValueError as error:
+                raise ValueError(f"{uri}: {name}: {error}") from None
+    try:
+        ignored = translate_keys({name: rest.pop(name) for name in list(rest) if is_compat_key(name)}, options)
+    except ValueError as error:
+        raise ValueError(f"{uri}: {error}") from None
+    return options, ignored, rest
 
 
 def _wrap_in_demo_storage(storage: ClientStorage) -> Any:

@@ -15,8 +15,8 @@ spec:
           image: REGISTRY/plone-site:1
           command: [zconsole, run, /app/etc/zope.conf, /app/etc/create_site.py]
           env:
-            - {name: PLONE_CLUSTER, value: "objects-raftstorage-write:7441"}
-            - {name: PLONE_DATABASE, value: shop}
+            - {name: RAFTSTORAGE_URI, value: "raftstorage://objects-raftstorage-write:7441/shop"}
+            - {name: RAFTSTORAGE_TLS, value: /tls}
             - {name: ADMIN_PASSWORD, valueFrom: {secretKeyRef: {name: plone-admin, key: password}}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: tls, mountPath: /tls}, {name: data, mountPath: /data}]

@@ -17,8 +17,8 @@ spec:
         - name: plone
           image: REGISTRY/plone-site:1
           env:
-            - {name: PLONE_CLUSTER, value: "objects-raftstorage-write:7441"}
-            - {name: PLONE_DATABASE, value: shop}
+            - {name: RAFTSTORAGE_URI, value: "raftstorage://objects-raftstorage-write:7441/shop"}
+            - {name: RAFTSTORAGE_TLS, value: /tls}
           ports: [{name: http, containerPort: 8080}]
           startupProbe:
             httpGet: {path: /Plone/ok, port: http}

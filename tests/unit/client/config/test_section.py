@@ -114,6 +114,7 @@ def test_every_option_has_a_key_and_is_converted_for_the_constructor() -> None:
     ("text", "reason"),
     [
         ("", "exactly one of `server` and `directory`"),
+        ("server a:1\nuri b:1", "exactly one of `server` and `directory`, or a `uri`"),
         ("server a:1\ndirectory /tmp/x", "exactly one of `server` and `directory`"),
         ("server a:1\nblob-store /blobs", "blob-store requires `directory`"),
         ("server a", "not an address of the form host:port: 'a'"),
@@ -285,3 +286,59 @@ def test_blobstorage_class_is_refused(tmp_path, db_address, open_storage):
     storage = open_storage(db_address)
     with pytest.raises(ValueError, match="Remove the wrapper"):
         ZODB.blob.BlobStorage(str(tmp_path / "blobs"), storage)
+
+
+def include_shipped_file(monkeypatch: pytest.MonkeyPatch, uri: str) -> RaftStorageSection:
+    monkeypatch.setenv("RAFTSTORAGE_URI", uri)
+    return section("%define BLOBCACHE /cache\n%include package:raftstorage.client:zope.conf\n")
+
+
+SHIPPED_OPTIONS = {
+    "consistency": "latest",
+    "commit_first": True,
+    "cache_size": 128 << 20,
+    "blob_dir": "/cache",
+    "blob_cache_size": 2 << 30,
+}
+
+
+@pytest.mark.parametrize(
+    ("uri", "addresses", "overrides"),
+    [
+        ("a:1,b:2", ("a:1", "b:2"), {}),
+        ("a:1,b:2/shop", ("a:1", "b:2/shop"), {}),
+        ("raftstorage://a:1,b:2/shop", ("a:1", "b:2/shop"), {}),
+        ("raftstorage://a:1?tls=/tls&cache_size=1MB", ("a:1",), {"tls": "/tls", "cache_size": 1 << 20}),
+        ("raftstorage://a:1?commit_first=no&blob_dir=/$b", ("a:1",), {"commit_first": False, "blob_dir": "/$b"}),
+        ("embedded:/data", "embedded:/data", {}),
+        ("raftstorage+embedded:///data?exclusive=yes", "embedded:/data", {"exclusive": True}),
+    ],
+)
+def test_the_shipped_file_takes_the_database_from_the_environment(
+    monkeypatch: pytest.MonkeyPatch, uri: str, addresses: object, overrides: dict[str, object]
+) -> None:
+    made = include_shipped_file(monkeypatch, uri)
+    assert (made.addresses, made.options) == (addresses, SHIPPED_OPTIONS | overrides)
+
+
+@pytest.mark.parametrize(
+    ("uri", "message"),
+    [
+        ("", "`uri` is empty"),
+        ("zeo://a:1", "must start with raftstorage://"),
+        ("raftstorage://a:1?blob_cache=1GB", "not a storage option: blob_cache"),
+        ("raftstorage://a:1?demostorage=yes", "not a storage option: demostorage"),
+        ("raftstorage://a:1?cache_size=big", "cache_size"),
+        ("raftstorage://a:1?exclusive=yes", "exclusive requires"),
+        ("raftstorage+embedded:///data?tls=/tls", "no network connection"),
+    ],
+)
+def test_the_shipped_file_refuses_an_invalid_uri(monkeypatch: pytest.MonkeyPatch, uri: str, message: str) -> None:
+    with pytest.raises(ZConfig.ConfigurationError, match=message):
+        include_shipped_file(monkeypatch, uri)
+
+
+def test_the_shipped_file_names_the_missing_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RAFTSTORAGE_URI", raising=False)
+    with pytest.raises(ZConfig.ConfigurationError, match="RAFTSTORAGE_URI"):
+        section("%define BLOBCACHE /cache\n%include package:raftstorage.client:zope.conf\n")

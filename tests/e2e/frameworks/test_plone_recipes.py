@@ -1,0 +1,87 @@
+"""The recipes of the Plone guide, applied to configuration files with the layouts that Plone's tools generate."""
+
+from __future__ import annotations
+
+import configparser
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from Zope2.Startup.options import ZopeWSGIOptions
+
+ROOT = Path(__file__).parents[3]
+FILTER = "egg:raftstorage#reservations"
+FILESTORAGE = "<filestorage>\n path Data.fs\n</filestorage>"
+STORAGES = {
+    "filestorage": FILESTORAGE,
+    "blobstorage": f"<blobstorage>\n blob-dir blobs\n{FILESTORAGE}\n</blobstorage>",
+    "zeo": "<zeoclient>\n server zeo:8100\n</zeoclient>",
+    "relstorage": "%import relstorage\n<relstorage>\n<postgresql>\n dsn x\n</postgresql>\n</relstorage>",
+}
+MOUNT = f"<zodb_db other>\n mount-point /other\n{FILESTORAGE}\n</zodb_db>"
+
+
+@pytest.fixture(autouse=True)
+def _select_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTSTORAGE_URI", "raftstorage://a:1,b:2/shop")
+
+
+def generate(home: Path, storage: str, name: str = "main", application: str = "zope") -> None:
+    for directory in ("etc", "var"):
+        (home / directory).mkdir()
+    database = f"<zodb_db {name}>\n cache-size 123\n{storage}\n mount-point /\n</zodb_db>"
+    (home / "etc/zope.conf").write_text(f"instancehome {home}\n{database}\n{MOUNT}\n")
+    pipeline = f"[pipeline:main]\npipeline =\n    translogger\n    {application}\n"
+    (home / "etc/zope.ini").write_text(f"[app:zope]\nuse = egg:Zope#main\n\n{pipeline}")
+
+
+def run_script(home: Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["sh", ROOT / "docs/examples/use-raftstorage.sh", home], capture_output=True, text=True)
+
+
+def load_databases(home: Path) -> list[Any]:
+    return [each.config for each in ZopeWSGIOptions(str(home / "etc/zope.conf"))().configroot.databases]
+
+
+@pytest.mark.parametrize("storage", STORAGES)
+def test_the_script_replaces_the_main_storage_and_adds_the_filter_once(tmp_path: Path, storage: str) -> None:
+    generate(tmp_path, STORAGES[storage])
+    assert [run_script(tmp_path).returncode for _ in range(2)] == [0, 0]
+    main, mounted = load_databases(tmp_path)
+    assert (main.storage.addresses, main.cache_size) == (("a:1", "b:2/shop"), 123)
+    assert main.storage.options["blob_dir"] == f"{tmp_path}/var/blobcache"
+    assert mounted.storage.config.path == "Data.fs"
+    ini = configparser.ConfigParser()
+    ini.read(tmp_path / "etc/zope.ini")
+    assert ini["pipeline:main"]["pipeline"].split() == ["translogger", FILTER, "zope"]
+
+
+@pytest.mark.parametrize("layout", [{"name": "site"}, {"application": "plone"}], ids=["zope.conf", "zope.ini"])
+def test_the_script_fails_on_an_unknown_layout(tmp_path: Path, layout: dict[str, str]) -> None:
+    generate(tmp_path, FILESTORAGE, **layout)
+    done = run_script(tmp_path)
+    assert (done.returncode, "add it by hand" in done.stderr) == (1, True)
+
+
+@pytest.mark.parametrize(("ours", "expected"), [({}, "zeo dsn\n"), ({"RAFTSTORAGE_URI": "a:1"}, "\n")])
+def test_the_variable_overrides_those_of_the_official_image(
+    tmp_path: Path, ours: dict[str, str], expected: str
+) -> None:
+    generate(tmp_path, STORAGES["blobstorage"])
+    entry_point = tmp_path / "docker-entrypoint.sh"  # a mock that prints the variables that select a storage
+    entry_point.write_text("#!/bin/bash\nset -e\necho $ZEO_ADDRESS $RELSTORAGE_DSN\n")
+    entry_point.chmod(0o755)
+    assert run_script(tmp_path).returncode == 0
+    environment = {"ZEO_ADDRESS": "zeo", "RELSTORAGE_DSN": "dsn", **ours}
+    assert subprocess.check_output([entry_point], env=environment, text=True) == expected
+
+
+def test_the_buildout_recipe_replaces_the_storage_and_has_the_filter(tmp_path: Path) -> None:
+    (printed,) = re.findall(r"\[buildout\].*?(?=```)", (ROOT / "docs/guide/plone.md").read_text(), re.DOTALL)
+    buildout = configparser.RawConfigParser()
+    buildout.read_string(printed.replace("${buildout:directory}", str(tmp_path)))
+    generate(tmp_path, buildout["instance"]["storage-wrapper"] % STORAGES["blobstorage"])  # as the recipe does
+    assert load_databases(tmp_path)[0].storage.addresses == ("a:1", "b:2/shop")
+    assert buildout["instance"]["pipeline"].split()[-2:] == [FILTER, "zope"]
