@@ -15,9 +15,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 
 from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.cuts import CutFiles
 from raftstorage.client.backup.manifest import BLOBS, SEGMENTS, SegmentInfo, blob_name, read_manifest
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing, Refused, Unavailable
 from raftstorage.ops.supervision import report_progress
@@ -27,6 +28,8 @@ log = logging.getLogger(__name__)
 
 #: The number of most recent manifests that are never deleted.
 MIN_RETAINED_MANIFESTS = 20
+#: Limits the requests of one cleanup, because each cut is read before it is deleted.
+MAX_DELETED_CUTS = 1000
 #: Minimum time between cleanups. Within the grace period, one manifest per interval is kept.
 CLEANUP_INTERVAL_SECONDS = 600.0
 #: Files that no manifest lists are deleted only after this grace period, because readers and copies may still need
@@ -39,6 +42,11 @@ MAX_CONSECUTIVE_REFUSALS = 50
 
 _SEGMENT = re.compile(rf"{SEGMENTS}([0-9a-f]{{16}})-[0-9a-f]{{8}}\.zst")
 _BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
+
+
+def clean_up_cuts(root: Archive) -> None:
+    """Delete the obsolete cuts of a backup set. `root` is the backup of the default database."""
+    delete_files(root, islice(CutFiles(root.store).find_obsolete(CLEANUP_INTERVAL_SECONDS), MAX_DELETED_CUTS))
 
 
 def delete_files(archive: Archive, files: Iterable[File], *, are_own: bool = False) -> None:

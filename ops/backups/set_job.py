@@ -10,15 +10,15 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.cuts import Cut, CutEntry
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.backups.backup_set import BackupSet, protect_intact_points
-from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, is_deletion_refused
+from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, clean_up_cuts, is_deletion_refused
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
-from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.ops.backups.job import (
     MAX_ATTEMPTS,
     PRUNE_INTERVAL_SECONDS,
@@ -342,7 +342,7 @@ class BackupSetJob(ExitStack):
         if is_due(self._next_cleanup, CLEANUP_INTERVAL_SECONDS) and not is_deletion_refused(root):
             self._next_cleanup = time.time() + CLEANUP_INTERVAL_SECONDS
             with suppress(BackupError):  # the next cleanup tries again
-                self._backups.cuts.clean_up(root)
+                clean_up_cuts(root)
         if self._keep is None:
             return []
         # While files are lost, older points in time may be the only ones that can still be restored.

@@ -10,16 +10,17 @@ from typing import Any
 
 import typer
 from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.cuts import Cut
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
+from raftstorage.client.backup.set_index import Member
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.admin.databases import Outcome, require_whole_cluster
 from raftstorage.ops.backups import single
-from raftstorage.ops.backups.backup_set import BackupSet, Member, is_backup_set, protect_intact_points
-from raftstorage.ops.backups.cuts import Cut
+from raftstorage.ops.backups.backup_set import BackupSet, is_backup_set, protect_intact_points
 from raftstorage.ops.backups.job import RETRY_SECONDS
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.repair import FileCheck

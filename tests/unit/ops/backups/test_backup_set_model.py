@@ -14,11 +14,11 @@ from contextlib import ExitStack, closing
 import pytest
 import ZODB
 from raftstorage.client import BackupStorage, ClientStorage
+from raftstorage.client.backup import cuts
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.cluster import admin
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.backups import cuts
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob
@@ -125,7 +125,7 @@ class Model(ExitStack):
 def test_every_accepted_time_matches_the_oracle_and_retained_times_are_accepted(steps, rng, tmp_path, monkeypatch):
     # The date is in the future, because grpcio computes its deadlines from `time.time`.
     clock = SimulatedTime(monkeypatch, "2100-01-01T05:00")
-    monkeypatch.setattr(cuts, "MIN_RETAINED_MANIFESTS", 1)
+    monkeypatch.setattr(cuts, "MIN_RETAINED_CUTS", 1)
     begin = clock.now
     with Model(tmp_path, str(tmp_path / "backup")) as model:
         model.create("a")

@@ -3,11 +3,12 @@
 import os
 
 import pytest
+from raftstorage.client.backup import cuts
 from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.cuts import Cut, CutEntry, CutFiles
 from raftstorage.client.backup.manifest import CorruptManifest
 from raftstorage.client.backup.stores import DirectoryStore
-from raftstorage.ops.backups import cuts
-from raftstorage.ops.backups.cuts import Cut, CutEntry, CutFiles
+from raftstorage.ops.backups.cleanup import clean_up_cuts
 from raftstorage.proto.tids import Z64
 
 
@@ -31,14 +32,14 @@ def publish(directory, names):
     ],
 )
 def test_a_cleanup_keeps(tmp_path, monkeypatch, names, old, corrupt, kept):
-    monkeypatch.setattr(cuts, "MIN_RETAINED_MANIFESTS", 2)
+    monkeypatch.setattr(cuts, "MIN_RETAINED_CUTS", 2)
     paths = publish(tmp_path, names)
     if corrupt is not None:
         paths[corrupt].write_text("corrupt")
     (foreign := tmp_path / "CUT-notes.json").touch()
     for path in [foreign, *paths[:old]]:
         os.utime(path, (0, 0))
-    CutFiles(store := DirectoryStore(tmp_path)).clean_up(Archive(store))
+    clean_up_cuts(Archive(store := DirectoryStore(tmp_path)))
     assert set(tmp_path.iterdir()) == {foreign, *(paths[number] for number in kept)}
 
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.cuts import Cut, CutEntry
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.backup_set import BackupSet
-from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.tids import Z64, timestamp_tid

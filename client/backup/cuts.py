@@ -17,24 +17,24 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import count, islice
+from itertools import count
 from typing import NamedTuple
 
-from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive, try_create
-from raftstorage.client.backup.damage import report_damage
-from raftstorage.client.backup.manifest import (
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
+
+from .archive import FUTURE_TOLERANCE_SECONDS, try_create
+from .damage import report_damage
+from .manifest import (
     FORMAT,
     MAX_MANIFEST_NUMBER,
     CorruptManifest,
     encode_checksummed,
     read_checksummed,
 )
-from raftstorage.client.backup.stores import File, Missing, Store
-from raftstorage.ops.backups.cleanup import CLEANUP_INTERVAL_SECONDS, MIN_RETAINED_MANIFESTS, delete_files
-from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
+from .stores import File, Missing, Store
 
-#: Limits the requests of one cleanup, because each cut is read before it is deleted.
-MAX_DELETED_CUTS = 1000
+#: The number of most recent cuts that are never deleted.
+MIN_RETAINED_CUTS = 20
 CUT = "CUT-"
 _CUT = re.compile(rf"{CUT}(\d{{12}})\.json")
 
@@ -131,7 +131,7 @@ class Cut:
 
 
 class CutFiles:
-    """Reads, publishes and deletes the cuts in a store. All methods can raise BackupError."""
+    """Reads and publishes the cuts in a store. All methods can raise BackupError."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -163,7 +163,7 @@ class CutFiles:
                 if not skip_corrupt:
                     raise
                 report_damage(error, "skipping a cut")
-            if previous is None or position < MIN_RETAINED_MANIFESTS:
+            if previous is None or position < MIN_RETAINED_CUTS:
                 previous = next((each for each in listed if each < number), 0)
             number = previous
 
@@ -201,16 +201,15 @@ class CutFiles:
             if try_create(self._store, _cut_name(number), _encode(new)):
                 return new
 
-    def clean_up(self, root: Archive) -> None:
-        """Delete each cut whose successor has the same members. `root` is the backup of the default database."""
-        delete_files(root, islice(self._find_obsolete(), MAX_DELETED_CUTS))
+    def find_obsolete(self, min_age: float) -> Iterator[File]:
+        """Yield each cut whose successor has the same members, newest first.
 
-    def _find_obsolete(self) -> Iterator[File]:
-        """Yield the obsolete cuts, newest first. Recent cuts stay, for readers and copies."""
+        Cuts from the last `min_age` seconds before the latest cut stay, for readers and copies.
+        """
         latest_time, successor = 0.0, None
         for position, (number, file) in enumerate(self._files()):
             latest_time = latest_time or file.time
-            if position >= MIN_RETAINED_MANIFESTS and file.time < latest_time - CLEANUP_INTERVAL_SECONDS:
+            if position >= MIN_RETAINED_CUTS and file.time < latest_time - min_age:
                 try:
                     members = self._read(number).members
                 except Missing:

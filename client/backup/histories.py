@@ -10,9 +10,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from raftstorage.client.backup.manifest import NoSuchMoment
-from raftstorage.ops.backups.cuts import Cut, CutEntry
 from raftstorage.proto.tids import MAX_TID, format_tid_time, next_tid, previous_tid, timestamp_tid
+
+from .cuts import Cut, CutEntry
+from .manifest import NoSuchMoment
 
 
 class _Period(NamedTuple):

@@ -1,0 +1,175 @@
+"""The databases of a backup set, and the selection of one database's history by a name and a time."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import datetime
+from typing import NamedTuple
+
+from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.tids import Z64, format_tid_time
+
+from .archive import Archive, parse_point
+from .cuts import CUT, Cut, CutEntry, CutFiles
+from .histories import Histories
+from .locations import open_subdirectory
+from .manifest import DATABASES, CorruptManifest, Manifest, NoSuchMoment
+from .stores import BackupError, Store, Unavailable
+
+#: The id of a named database. The default database has the id "" in a set.
+DATABASE_ID = re.compile(r"[0-9a-f]{32}")
+
+
+class Member(NamedTuple):
+    """A database with a backup in the set. `is_dropped` means that earlier cuts have it, but not the latest."""
+
+    id: str
+    name: str
+    is_dropped: bool
+
+
+class SetIndex:
+    """The backups in the set in `store`. For `skip_corrupt`, see `Archive`. All methods can raise BackupError."""
+
+    def __init__(self, store: Store, *, skip_corrupt: bool = False) -> None:
+        self.store = store
+        self.cuts = CutFiles(store)
+        self._skip_corrupt = skip_corrupt
+        self._archives: dict[str, Archive] = {}
+        self._latest_entries: dict[str, CutEntry] = {}  # by id, from the cuts that `checked_archive` has read
+
+    def location(self, database_id: str) -> str:
+        """Return the location of a database's backup."""
+        return f"{self.store.name}/{DATABASES}/{database_id}" if database_id else self.store.name
+
+    def archive(self, database_id: str) -> Archive:
+        """Return a database's backup, which may not have been started yet."""
+        if database_id not in self._archives:
+            store = open_subdirectory(self.store, f"{DATABASES}/{database_id}") if database_id else self.store
+            self._archives[database_id] = Archive(store, skip_corrupt=self._skip_corrupt)
+        return self._archives[database_id]
+
+    def checked_archive(self, database_id: str) -> Archive:
+        """Like `archive`, but raise BackupError unless it is the backup that the database's latest cut records."""
+        cuts = self.cuts.read_all(skip_corrupt=True)
+        while database_id not in self._latest_entries and (cut := next(cuts, None)):
+            self._latest_entries = {each.id: each for each in cut.databases} | self._latest_entries
+        archive, entry = self.archive(database_id), self._latest_entries.get(database_id)
+        if entry and archive.manifest.number and not entry.is_in_backup(archive.manifest.backup):
+            raise BackupError(
+                f"{archive.store.name} is not the backup of the database {entry.name} that the latest {CUT}*.json "
+                "records. If files of another backup were copied here, put the original files back. If this "
+                "backup was started again, complete a `raftstorage backup --all`, or restore its directory alone"
+            )
+        return archive
+
+    def list_ids(self) -> list[str]:
+        """Return the ids of the named databases that have a directory in the set."""
+        return sorted(filter(DATABASE_ID.fullmatch, open_subdirectory(self.store, DATABASES).names()))
+
+    def latest_cut(self) -> Cut | None:
+        return next(self.cuts.read_all(skip_corrupt=self._skip_corrupt), None)
+
+    def require_latest_cut(self) -> Cut:
+        cut = self.latest_cut()
+        if cut is None:
+            raise BackupError(
+                f"{self.store.name} has no point in time that is consistent across its databases: no "
+                "`raftstorage backup --all` has completed there. Restore each database with --storage"
+            )
+        return cut
+
+    def members(self) -> list[Member]:
+        """Return the databases under their latest names: the default one first, and the dropped ones last."""
+        cuts = list(self.cuts.read_all(skip_corrupt=True))
+        names = {database_id: name for cut in reversed(cuts) for database_id, name in cut.names.items()}
+        current = cuts[0].names if cuts else {}
+        found = []
+        for database_id in dict.fromkeys(["", *current, *self.list_ids()]):
+            name = names.get(database_id)
+            with suppress(CorruptManifest):  # this is reported when the database's own backup is used
+                name = name or self.archive(database_id).manifest.name
+            is_dropped = database_id in names and database_id not in current
+            found.append(Member(database_id, name or database_id or DEFAULT_DATABASE, is_dropped))
+        return sorted(found, key=lambda each: (each.is_dropped, bool(each.id), each.name))
+
+    def read_histories(self) -> Histories:
+        """Return the names that the databases have had, including those recorded after the latest cut."""
+        cuts = list(self.cuts.read_all(skip_corrupt=True))
+        latest = {each.id: each for each in cuts[0].databases} if cuts else {}
+        newer = dict(latest)
+        for member in self.members():
+            manifest = None if member.is_dropped else self._read_intact_manifest(member.id)
+            if manifest and manifest.name and (not cuts or _is_saved_after(manifest, cuts[0])):
+                added = CutEntry(member.id, "", manifest.last, Z64, manifest.backup)
+                newer[member.id] = latest.get(member.id, added)._replace(name=manifest.name)
+        return Histories(cuts, () if newer == latest else list(newer.values()))
+
+    def _read_intact_manifest(self, database_id: str) -> Manifest | None:
+        try:
+            return self.archive(database_id).manifest
+        except Unavailable:
+            raise
+        except BackupError:  # this is reported when the database's own backup is used
+            return None
+
+    def find(self, name: str, at: str | bytes | datetime | None = None) -> Archive:
+        """Return the backup of the database with this id, or that had this name at the time `at` or last.
+
+        Every command that takes a database's name selects its backup here. Raises ValueError if the name is
+        unknown. Raises NoSuchMoment if several histories fit, or none, or if the set no longer has the history.
+        """
+        requested = parse_point(at)[0] if at else None
+        members = self.members()
+        if name == DEFAULT_DATABASE:
+            database_id = ""
+        elif any(each.id == name for each in members):
+            database_id = name
+        elif (histories := self.read_histories()).list_ids(name):
+            entry = histories.select(name, requested)
+            self._require_present(entry, histories)
+            database_id = entry.id
+        else:  # only runs that did not complete can have saved it
+            named = [each.id for each in members if each.name == name]
+            if len(named) != 1:
+                known = ", ".join(named or [each.name for each in members])
+                problem = "several backups" if named else "no backup"
+                raise ValueError(f"{self.store.name} has {problem} of a database {name!r}. It has: {known}")
+            (database_id,) = named
+        if requested is not None:
+            self.require_same_timeline(database_id, requested)
+        return self.checked_archive(database_id)
+
+    def _require_present(self, entry: CutEntry, histories: Histories) -> None:
+        """Raise NoSuchMoment if the directory of a database's backup was moved away or deleted."""
+        if not self.archive(entry.id).manifest.number:
+            raise NoSuchMoment(
+                f"cannot restore the database {entry.name}: the backup that has its history for that time is "
+                f"missing from {self.location(entry.id)}. If that directory was moved away, put it back, or "
+                f"restore it on its own. {histories.describe_candidates(entry.name)}"
+            )
+
+    def added_since(self, cut: Cut) -> list[Member]:
+        """Return the databases that are in no cut yet, because the runs that saved them did not complete."""
+        added = (each for each in self.members() if not (each.is_dropped or each.id in cut.names))
+        return [each for each in added if _is_saved_after(self.archive(each.id).manifest, cut)]
+
+    def require_same_timeline(self, database_id: str, requested: bytes, entry: CutEntry | None = None) -> None:
+        """Raise NoSuchMoment if a database's backup was started again after the time `requested`.
+
+        After a rollback, the new backup has another history for that time. `entry` is from the cut to restore.
+        """
+        archive = self.checked_archive(database_id)
+        latest = self._latest_entries.get(database_id)
+        if latest and (requested < latest.since or not (entry or latest).is_in_backup(archive.manifest.backup)):
+            later = f"Choose a time from {format_tid_time(latest.since)} on. " if requested < latest.since else ""
+            raise NoSuchMoment(
+                f"cannot restore the database {latest.name} to {format_tid_time(requested)}: its backup was "
+                f"started again later, and may have another history for that time. {later}For earlier times, "
+                f"restore the directory that was moved away, or {archive.store.name}, on its own"
+            )
+
+
+def _is_saved_after(manifest: Manifest, cut: Cut) -> bool:
+    return max(manifest.database_time, manifest.complete_until) >= cut.time
