@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from contextlib import suppress
 from datetime import datetime
@@ -16,6 +17,8 @@ from .histories import Histories
 from .locations import open_subdirectory
 from .manifest import DATABASES, CorruptManifest, Manifest, NoSuchMoment
 from .stores import BackupError, Store, Unavailable
+
+log = logging.getLogger(__name__)
 
 #: The id of a named database. The default database has the id "" in a set.
 DATABASE_ID = re.compile(r"[0-9a-f]{32}")
@@ -121,7 +124,7 @@ class SetIndex:
         unknown. Raises NoSuchMoment if several histories fit, or none, or if the set no longer has the history.
         """
         requested = parse_point(at)[0] if at else None
-        members = self.members()
+        members = [] if name == DEFAULT_DATABASE else self.members()
         if name == DEFAULT_DATABASE:
             database_id = ""
         elif any(each.id == name for each in members):
@@ -130,6 +133,9 @@ class SetIndex:
             entry = histories.select(name, requested)
             self._require_present(entry, histories)
             database_id = entry.id
+            if requested is None and len(histories.list_ids(name)) > 1:
+                candidates = histories.describe_candidates(name)
+                log.warning("warning: selected the latest of several databases named %s. %s", name, candidates)
         else:  # only runs that did not complete can have saved it
             named = [each.id for each in members if each.name == name]
             if len(named) != 1:

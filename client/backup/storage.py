@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 import zope.interface
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
 
@@ -29,7 +30,8 @@ from .archive import Archive
 from .locations import open_store
 from .manifest import DATABASES
 from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
-from .stores import BackupError, Missing
+from .set_index import SetIndex
+from .stores import BackupError, Missing, Store
 
 log = logging.getLogger(__name__)
 
@@ -58,19 +60,38 @@ def _retry_with_latest_manifest(read: F) -> F:
 
 
 def open_backup(uri: str) -> BackupStorage:
-    """Open a backup from a URI: "backup:LOCATION", with the optional parameters at, blob_dir and key_file."""
+    """Open a backup from a URI: "backup:LOCATION", with the optional parameters of `BackupStorage`."""
     text = uri.removeprefix(SCHEME)
     location, query = text.rsplit("?", 1) if "?" in text else (text, "")
     # `parse_qsl` is not used, because it would turn the "+" of a time zone into a space.
     pairs = (word.partition("=") for word in query.split("&") if word)
     options = {name: unquote(value) for name, _, value in pairs}
-    unknown = options.keys() - {"at", "blob_dir", "key_file"}
+    unknown = options.keys() - {"at", "blob_dir", "key_file", "storage"}
     if unknown or not location:
         raise ValueError(
-            f'invalid backup URI {uri}: expected "backup:LOCATION?at=TIME&blob_dir=DIRECTORY&key_file=FILE", '
-            "where all parameters are optional"
+            f"invalid backup URI {uri}: expected "
+            '"backup:LOCATION?storage=NAME&at=TIME&blob_dir=DIRECTORY&key_file=FILE", where all parameters are '
+            "optional"
         )
     return BackupStorage(location, **options)
+
+
+def _select_archive(store: Store, name: str, at: str | bytes | datetime | None) -> Archive:
+    """Return the backup of the database `name`, or without a name the backup in `store` itself."""
+    index = SetIndex(store)
+    has_data, is_set = index.archive("").exists, DATABASES in store.names()
+    if not (is_set or has_data):
+        raise BackupError(f"no backup found at {store.name}")
+    if is_set and not name:
+        problem = f"{store.name} holds several databases"
+        advice = "For a named database, add storage=NAME. `raftstorage backup list` prints the names"
+        if not has_data:
+            raise BackupError(f"{problem}, and its default database is empty. {advice}")
+        log.warning("warning: %s, and only the default database is opened. %s", problem, advice)
+    archive = index.find(name or DEFAULT_DATABASE, at) if name or is_set else index.archive("")
+    if not archive.exists:
+        raise BackupError(f"cannot open the database {name} in {store.name}: its backup has no transaction")
+    return archive
 
 
 def get_archive(storage: BackupStorage) -> Archive:
@@ -85,15 +106,18 @@ class BackupStorage:
     Nothing is restored: data is fetched from the backup on demand. Methods that would write raise ReadOnlyError.
 
     Args:
-        place: The backup's location: a directory, or a URL such as s3://bucket/prefix. For a backup of several
-            databases, this opens the default database, and logs a warning.
+        place: The backup's location: a directory, or a URL such as s3://bucket/prefix.
         at: The point in time: a datetime, a tid, or either as a string. A time without a zone is in UTC. The
             default is the latest state in the backup.
         blob_dir: The directory for downloaded blobs. The default is a temporary directory that `close` deletes.
         key_file: The key file of an encrypted backup. The default is the variable RAFTSTORAGE_BACKUP_KEY_FILE.
+        storage: In a backup of several databases, a database's id, or the name that it had at the time `at`, as
+            for `raftstorage restore --storage`. Without it, the default database is opened, with a warning.
 
     Raises:
-        NoSuchMoment: The backup cannot restore the requested point in time.
+        NoSuchMoment: The backup cannot restore the requested point in time, or several databases fit the name at
+            that time, or none.
+        ValueError: No database in the backup has ever had that name.
         BackupError: There is no backup at the location, or it cannot be read.
     """
 
@@ -103,23 +127,16 @@ class BackupStorage:
         at: str | bytes | datetime | None = None,
         blob_dir: str | None = None,
         key_file: str | Path | None = None,
+        storage: str = "",
     ) -> None:
         protect_zodb_connections()
-        self._archive = Archive(open_store(place, key_file))
-        if DATABASES in self._archive.store.names():
-            problem = f"{self._archive.store.name} holds several databases"
-            advice = "For a named database, use the location that `raftstorage backup list` prints for it"
-            if not self._archive.exists:
-                raise BackupError(f"{problem}, and its default database is empty. {advice}")
-            log.warning("warning: %s, and only the default database is opened. %s", problem, advice)
-        if not self._archive.exists:
-            raise BackupError(f"no backup found at {place}")
+        self._archive = _select_archive(open_store(place, key_file), storage, at)
         manifest = self._archive.manifest
         self._point = self._archive.resolve_point(at)
         self._list_wrong_periods = self._archive.list_wrong_periods  # for `cluster.times`
         self._parts = manifest.restore_chain(self._point)  # oldest segment first
         self._lock = threading.RLock()
-        self._location = place
+        self._location = self._archive.store.name if storage else place
         self._last_tid = self._archive.last_transaction(self._point)
         self._blob_dir = Path(tempfile.mkdtemp(prefix="raftstorage-backup-") if blob_dir is None else blob_dir)
         self._blob_dir.mkdir(parents=True, exist_ok=True)

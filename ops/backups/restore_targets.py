@@ -41,11 +41,7 @@ def select_one(location: str, name: str, at: str, *, allow_empty: bool = False) 
     store = open_store(location)
     if name:
         open_archive(location)
-        backups = BackupSet(store)
-        location = backups.find(name, at).store.name
-        if not at and len((histories := backups.read_histories()).list_ids(name)) > 1:
-            candidates = histories.describe_candidates(name)
-            echo(f"warning: selected the latest of several databases named {name}. {candidates}", err=True)
+        location = BackupSet(store).find(name, at).store.name
     elif is_backup_set(store):
         BackupSet(store).find(DEFAULT_DATABASE, at)
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)

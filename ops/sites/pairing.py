@@ -101,8 +101,8 @@ class SiteCatalog:
         names = cut.names if cut else {}
         # A database that no cut has yet must be replicated too, or a promotion would lose it.
         for each in backups.added_since(cut) if cut else backups.members():
-            if each.name != each.id and each.name not in names.values():
-                names[each.id] = each.name
+            if each.name != each.id:  # until a cut shows which database has a name, the later one uses its id
+                names[each.id] = each.id if each.name in names.values() else each.name
         return [SiteDatabase(key, name, BACKUP_PREFIX + backups.location(key)) for key, name in names.items()]
 
     def read_timelines(self, database: SiteDatabase) -> tuple[set[str | bytes], bool]:

@@ -39,7 +39,7 @@ def test_a_cleanup_keeps(tmp_path, monkeypatch, names, old, corrupt, kept):
     (foreign := tmp_path / "CUT-notes.json").touch()
     for path in [foreign, *paths[:old]]:
         os.utime(path, (0, 0))
-    clean_up_cuts(Archive(store := DirectoryStore(tmp_path)))
+    clean_up_cuts(Archive(DirectoryStore(tmp_path)))
     assert set(tmp_path.iterdir()) == {foreign, *(paths[number] for number in kept)}
 
 
