@@ -122,9 +122,7 @@ class Histories:
 
     def describe_candidates(self, name: str) -> str:
         """List each database that has had a name, with all its names and when backup runs saw them."""
-        lines = [
-            "To select another history, give a time, or an id instead of the name. Backup runs saw these names:"
-        ]
+        lines = ["Choose another time, or give an id instead of the name. Backup runs saw these names:"]
         for database_id in self.list_ids(name):
             seen = [
                 (period, each.name)

@@ -106,7 +106,9 @@ class SetIndex:
             manifest = None if member.is_dropped else self._read_intact_manifest(member.id)
             if manifest and manifest.name and (not cuts or _is_saved_after(manifest, cuts[0])):
                 added = CutEntry(member.id, "", manifest.last, Z64, manifest.backup)
-                newer[member.id] = latest.get(member.id, added)._replace(name=manifest.name)
+                entry = latest.get(member.id, added)
+                if entry.is_in_backup(manifest.backup):  # `checked_archive` reports the files of another backup
+                    newer[member.id] = entry._replace(name=manifest.name)
         return Histories(cuts, () if newer == latest else list(newer.values()))
 
     def _read_intact_manifest(self, database_id: str) -> Manifest | None:

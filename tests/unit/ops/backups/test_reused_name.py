@@ -1,0 +1,45 @@
+"""A name and a time select the database that had the name then, for restores and for readers of the backup."""
+
+from datetime import UTC, datetime
+
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.manifest import NoSuchMoment
+
+from tests.support.ledger import run, run_json
+from tests.unit.node.databases import Hosting, start_nodes, write
+
+
+def read_orders(location):
+    with open_database(location) as db, db.connect() as connection:
+        return connection.root["orders"]
+
+
+def test_a_dropped_database_is_selected_by_its_name_and_time(tmp_path):
+    backup = tmp_path / "backup"
+    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+        back_up = "backup", backup, "--from", nodes.addresses, "--all"
+        old = hosting.catalog.create(["shop"]).databases[-1].id
+        write(db := hosting.database("shop"), orders=1)
+        before = db.lastTransaction().hex()
+        write(db, orders=2)
+        hosting.close()
+        run(*back_up)
+        hosting.catalog.drop("shop", force=True)
+        between = datetime.now(UTC).isoformat()
+        new = hosting.catalog.create(["shop"]).databases[-1].id
+        run(*back_up)
+        restore = "restore", backup, "--storage", "shop", "--dir", tmp_path / "restored"
+        assert "--allow-empty" in run(*restore, status=2)
+        write(hosting.database("shop"), orders=3)
+        run(*back_up)
+
+    refusal = run(*restore, "--at", between, status=2)
+    assert old in refusal and new in refusal
+    with pytest.raises(NoSuchMoment, match="several databases"):
+        read_orders(f"backup:{backup}?storage=shop&at={between}")
+    assert run_json(*restore, "--at", before)["id"] == old
+    assert read_orders(f"embedded:{tmp_path / 'restored'}") == 1
+    assert read_orders(f"backup:{backup}?storage=shop&at={before}") == 1
+    assert read_orders(f"backup:{backup}?storage={old}") == 2
+    assert read_orders(f"backup:{backup}?storage=shop") == 3
