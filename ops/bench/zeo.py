@@ -30,7 +30,7 @@ _ZEO_CONFIG = """\
 def zeo_server(base: Path) -> Iterator[str]:
     """Run a ZEO server over a FileStorage with blob support in `base`, and yield its address."""
     directory = base / "zeo"
-    directory.mkdir()
+    directory.mkdir(exist_ok=True)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     configuration = directory / "zeo.conf"
     configuration.write_text(_ZEO_CONFIG.format(address=address, directory=directory), encoding="utf-8")
