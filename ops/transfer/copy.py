@@ -28,12 +28,15 @@ from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
 from .compare import Counts, DatabasesDiffer, Side, compare
+from .datafs_reader import Corruption
 from .endpoints import (
     BackupEndpoint,
     ClusterEndpoint,
     Endpoint,
+    FileEndpoint,
     Target,
     TransactionProxy,
+    has_long_metadata,
     last_records,
     truncate_metadata,
 )
@@ -88,7 +91,7 @@ class CopyResult:
     """The result of one copy.
 
     `resumed_after` is the target's last tid before the copy, and `last` is the source's last tid. `problems` has
-    one message for each item that could not be copied.
+    one message for each item that this run or an earlier run could not copy.
     """
 
     resumed_after: bytes = Z64
@@ -103,6 +106,8 @@ class CopyResult:
     missing_blobs: list[RevisionId] = field(default_factory=list)
     #: See `Receipt`.
     lacks_garbage: bool = False
+    #: The ranges of the source file that this run or an earlier one has skipped.
+    corruptions: list[Corruption] = field(default_factory=list)
 
 
 def copy(
@@ -171,6 +176,7 @@ def copy(
                 "--since or --current: use the same option again, or export to a new file. Nothing was written",
                 2,
             )
+        _report_earlier_problems(source, target, check, since, outcome, verify=bool(verify))
     start = max(next_tid(outcome.resumed_after), since)
     with _value_errors_as_failures():
         if source.keeps_garbage() and not target.store_mark():
@@ -193,6 +199,7 @@ def copy(
             outcome.lacks_garbage, verify = True, verify is not False
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, current_only)
+    _report_corruptions(source, outcome)
     if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue
         outcome.notes.append(
             f"clients before 0.3.0 cannot see the keep-garbage mark of {target.name}, and their packs may delete "
@@ -207,12 +214,49 @@ def copy(
     return outcome
 
 
+def _report_earlier_problems(
+    source: Endpoint, target: Endpoint, check: ResumeCheck, since: bytes, outcome: CopyResult, *, verify: bool
+) -> None:
+    """Report again what earlier runs could not copy, because the target still lacks it.
+
+    A receipt lists these problems. A Data.fs without a receipt is read again. Another source is read again only
+    for `verify`, because the last run of a migration must be short.
+    """
+    outcome.problems += [_describe_missing_blob(*each) for each in check.missing_blobs]
+    outcome.corruptions += check.corruptions or ()
+    if verify or (isinstance(source, FileEndpoint) and check.corruptions is None):
+        for transaction in source.transactions(since, outcome.resumed_after):  # this also finds corrupt ranges
+            tid = transaction.tid
+            if has_long_metadata(transaction) and next(target.transactions(tid, tid), None) is not None:
+                truncate_metadata(transaction, outcome.problems)
+    if isinstance(source, FileEndpoint) and outcome.resumed_after == outcome.last:
+        next(source.transactions(next_tid(outcome.last)), None)  # finds a corrupt range at the end of the file
+    if not (verify or check.has_checked_blobs):
+        outcome.notes.append("the problems of earlier runs, if any, were not checked again. Use --verify for that")
+
+
+def _report_corruptions(source: Endpoint, outcome: CopyResult) -> None:
+    """Report the ranges that earlier runs have skipped, and those that any read of this run has found."""
+    by_offset = {each.offset: each for each in (*outcome.corruptions, *source.list_corruptions())}
+    found = [each for _, each in sorted(by_offset.items())]
+    outcome.corruptions = [each for each in found if not each.harmless]
+    outcome.problems += map(str, outcome.corruptions)
+    outcome.notes += [str(each) for each in found if each.harmless]
+
+
+def _describe_missing_blob(oid: bytes, tid: bytes) -> str:
+    name = f"object {oid.hex()} of transaction {tid.hex()}"
+    return f"{name} is a blob whose file is missing; only its record was copied"
+
+
 def _save_receipt(other: Endpoint, before: Position, after: Position, outcome: CopyResult) -> None:
     """Save the receipt if `other` is a Data.fs. The positions are the cluster's, before and after the copy."""
     was_rolled_back = before.epochs and compare_epochs(before, after) is not Ancestry.ANCESTOR
     if other.receipt_file is not None and not was_rolled_back:
         last, end = other.last_tid(), other.end_offset()
-        receipt = Receipt(after.at(last, after.pack_steps), outcome.missing_blobs, outcome.lacks_garbage)
+        corruptions = [each for each in outcome.corruptions if each.offset < end]  # the next run reads the rest
+        position = after.at(last, after.pack_steps)
+        receipt = Receipt(position, outcome.missing_blobs, outcome.lacks_garbage, corruptions)
         other.receipt_file.save(receipt, end)
 
 
@@ -245,8 +289,6 @@ def _copy_transactions(
             f"no blobs were copied, but {format_count(checked.unknown, 'compressed or encrypted record')} could "
             "not be checked for blobs. If the database has blobs, use --blob-dir"
         )
-    outcome.problems += [str(each) for each in source.corruptions if not each.harmless]
-    outcome.notes += [str(each) for each in source.corruptions if each.harmless]
 
 
 def _scan_current_revisions(endpoint: Endpoint, last: bytes) -> CurrentRevisions:
@@ -304,7 +346,7 @@ class _CheckedTransactions:
         try:
             self._source.open_blob(record.oid, tid).close()
         except POSKeyError:
-            self._outcome.problems.append(f"{name} is a blob whose file is missing; only its record was copied")
+            self._outcome.problems.append(_describe_missing_blob(record.oid, tid))
             self._outcome.missing_blobs.append((record.oid, tid))
             return False
         return True
@@ -356,8 +398,10 @@ def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResul
             f"{format_count(outcome.compared.blobs_unseen, 'blob')} could not be compared: one side was opened "
             "without blobs"
         )
-    if outcome.compared.blobs_missing:
-        outcome.notes.append(f"both sides are missing {format_count(outcome.compared.blobs_missing, 'blob file')}")
+    if missing := outcome.compared.blobs_missing:
+        is_listed = missing <= len(outcome.missing_blobs)
+        messages = outcome.notes if is_listed else outcome.problems
+        messages.append(f"both sides are missing {format_count(missing, 'blob file')}")
     if outcome.compared.unexplained:
         outcome.notes.append(
             f"one side is missing {format_count(outcome.compared.unexplained, 'object')}. A pack may be the "

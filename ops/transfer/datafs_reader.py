@@ -129,6 +129,9 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         #: The offset after the last readable transaction. Set by `scan_headers`.
         self.end = _MAGIC_LENGTH
         self.corruptions: list[Corruption] = []
+        #: The corrupt ranges that all iterators have found so far, by offset. The results of `scan_headers` are
+        #: left out, because one corrupt tid makes it suspect every later transaction.
+        self.known_corruptions: dict[int, Corruption] = {}
 
     def __enter__(self) -> DataFile:
         return self
@@ -159,6 +162,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                     return
             except _CorruptTransaction as error:
                 position = self._skip_corruption(position, last, error)
+                self.known_corruptions[self.corruptions[-1].offset] = self.corruptions[-1]
                 continue
             last = header.tid
             if is_selected:

@@ -80,7 +80,6 @@ class Endpoint:
         # Only RelStorage has this attribute. All other iterable storages keep history.
         self.keeps_history = getattr(storage, "keep_history", True) is not False
         self.receipt_file: ReceiptFile | None = None  # only a Data.fs has one
-        self.corruptions: list[Corruption] = []
         with ExitStack() as stack:
             stack.callback(storage.close)
             self.open_blob: OpenBlob | None = blob_opener(storage)
@@ -111,6 +110,10 @@ class Endpoint:
         The result is later than `tid` if a concurrent pack may have removed revisions that were current at `tid`.
         """
         return tid
+
+    def list_corruptions(self) -> list[Corruption]:
+        """Return the unreadable ranges that all reads so far have skipped, in file order."""
+        return []
 
     def position(self) -> Position:
         """Return the current position, if the storage records its epochs."""
@@ -244,8 +247,10 @@ class FileEndpoint(Endpoint):
         return self.file.size
 
     def transactions(self, start: bytes = Z64, stop: bytes | None = None) -> Iterator[Any]:
-        yield from self.file.iterator(start, stop)
-        self.corruptions = self.file.corruptions
+        return self.file.iterator(start, stop)
+
+    def list_corruptions(self) -> list[Corruption]:
+        return [each for _, each in sorted(self.file.known_corruptions.items())]
 
     def _has_file(self, record: Any) -> bool:
         return Path(self._blobs.getBlobFilename(record.oid, record.tid)).exists()
@@ -596,6 +601,11 @@ def transaction_metadata(transaction: Any) -> tuple[bytes, bytes, bytes]:
     """Return a transaction's user and description, truncated if necessary, and its complete extension."""
     user, description = (_truncate(as_bytes(text)) for text in (transaction.user, transaction.description))
     return user, description, extension_bytes(transaction)
+
+
+def has_long_metadata(transaction: Any) -> bool:
+    """Return whether a copy truncates the transaction's user or description."""
+    return any(len(as_bytes(text)) > MAX_METADATA_BYTES for text in (transaction.user, transaction.description))
 
 
 def truncate_metadata(transaction: Any, problems: list[str]) -> Any:

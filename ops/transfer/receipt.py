@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
 
-from .datafs_reader import DataFile
+from .datafs_reader import Corruption, DataFile
 
 #: An oid and a tid.
 RevisionId = tuple[bytes, bytes]
@@ -24,11 +24,15 @@ class Receipt(NamedTuple):
 
     `lacks_garbage` means that the target had collected objects that the source still had. An undo or a restore in
     the source can make them reachable again, so the next run must compare in full.
+
+    `corruptions` lists the ranges of the file that imports have skipped. It is None if an older release wrote the
+    receipt.
     """
 
     position: Position
     missing_blobs: Sequence[RevisionId] = ()
     lacks_garbage: bool = False
+    corruptions: Sequence[Corruption] | None = None
 
 
 class ReceiptFile:
@@ -52,7 +56,9 @@ class ReceiptFile:
             position = Position.from_message(pb.Position.FromString(bytes.fromhex(fields["position"])))
             if file.has_transaction_ending_at(fields["end"], position.last_tid):
                 blobs = [(bytes.fromhex(oid), bytes.fromhex(tid)) for oid, tid in fields["missing_blobs"]]
-                return Receipt(position, blobs, fields["lacks_garbage"])
+                ranges = fields.get("corruptions")
+                corruptions = None if ranges is None else [Corruption(*each) for each in ranges]
+                return Receipt(position, blobs, fields["lacks_garbage"], corruptions)
         return None
 
     def save(self, receipt: Receipt, end: int) -> None:
@@ -63,6 +69,8 @@ class ReceiptFile:
             "position": receipt.position.to_message().SerializeToString().hex(),
             "missing_blobs": [(oid.hex(), tid.hex()) for oid, tid in receipt.missing_blobs],
         }
+        if receipt.corruptions is not None:
+            fields["corruptions"] = [(each.offset, each.size, each.reason) for each in receipt.corruptions]
         with suppress(OSError):
             self._path.unlink(missing_ok=True)  # never write through a link, or into another user's file
             with self._path.open("x") as file:

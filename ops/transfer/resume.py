@@ -8,7 +8,7 @@ Without proof, all records are compared.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -20,9 +20,9 @@ from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
-from raftstorage.proto.util.text import format_count
 
 from .compare import DatabasesDiffer, Side, compare
+from .datafs_reader import Corruption
 from .endpoints import ClusterEndpoint, Endpoint, last_records
 from .receipt import Receipt, RevisionId
 
@@ -41,6 +41,8 @@ class ResumeCheck:
         notes: Messages for the user.
         missing_blobs: The blobs of earlier runs that neither side has.
         lacks_garbage: Whether the target has collected objects that the source still has.
+        corruptions: The ranges of a Data.fs that earlier runs have skipped, or None if no receipt lists them.
+        has_checked_blobs: Whether `missing_blobs` is complete.
     """
 
     def __init__(
@@ -56,6 +58,8 @@ class ResumeCheck:
         self.notes: list[str] = []
         self.missing_blobs: list[RevisionId] = []
         self.lacks_garbage = False
+        self.corruptions: Sequence[Corruption] | None = None
+        self.has_checked_blobs = False
 
     def run(self, *, same_database: bool, since: bytes) -> None:
         """Raise CommandError, with exit code 2, unless the copy can continue.
@@ -68,6 +72,8 @@ class ResumeCheck:
         if receipt is not None and receipt.position.last_tid != tid:
             receipt = None
         is_proven = receipt is not None and self._is_proven_by(receipt)
+        if receipt is not None:
+            self.corruptions = receipt.corruptions
         first = next(target.transactions(Z64, tid), None)  # a pack may have removed every transaction
         samples = () if first is None else ((first.tid, first.tid), (_find_overlap_start(target, tid), tid))
         equal = sum(self._compare(start, stop) for start, stop in samples)
@@ -216,9 +222,7 @@ class ResumeCheck:
                     2,
                 )
             self.missing_blobs.append((oid, tid))
-        if self.missing_blobs:
-            count = format_count(len(self.missing_blobs), "blob file")
-            self.notes.append(f"both sides are missing {count} of earlier transactions")
+        self.has_checked_blobs = True
 
 
 def _is_packed(transaction: Any) -> bool:

@@ -63,7 +63,7 @@ def test_a_long_description_is_truncated(
     add(opened(), "later")
     outcome = run_import(relstorage("there"), db_address, verify=True)
     assert (outcome.copied.transactions, outcome.compared.transactions) == (1, 5)
-    assert outcome.problems == []
+    assert outcome.problems == [problem]
     # Export back to the source, whose description is longer than the truncated copy.
     add(ClientStorage(db_address), "later still")
     assert run_export(relstorage("there"), db_address, verify=True).copied.transactions == 1
@@ -83,7 +83,7 @@ def test_a_database_with_over_long_descriptions_can_be_exported(
     assert original[-1][3] == b"d" * 65_535
     add(ClientStorage(db_address), "later")
     outcome = run_export(out, db_address, verify=True)
-    assert (outcome.copied.transactions, outcome.problems) == (1, [])
+    assert (outcome.copied.transactions, outcome.problems) == (1, [problem])
 
 
 def test_an_over_long_extension_is_not_a_usage_error(

@@ -148,7 +148,7 @@ def test_an_import_remembers_the_blobs_that_it_did_not_find(tmp_path, db_address
         count(db, "aaa")
     (wrong := tmp_path / "wrong").mkdir()
     assert run_import(file, db_address, blob_dir=wrong).problems
-    assert "missing 1 blob file" in run_import(file, db_address, blob_dir=wrong).notes[0]
+    assert "file is missing" in run_import(file, db_address, blob_dir=wrong).problems[0]
     with pytest.raises(CommandError, match="import into an empty database"):
         run_import(file, db_address, blob_dir=tmp_path / "blobs")
     assert not full_comparisons
