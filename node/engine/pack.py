@@ -128,6 +128,7 @@ class Packs:
     def reload(self) -> None:
         """Load the pack state and the removal progress from a newly opened store."""
         self._state.pack, self.removal = Pack(), RemovalProgress()
+        self._state.has_hidden_records = True
         sealed = self._state.store.get("packing", PACK_KEY)
         if sealed is not None:
             pack_id, tid, flags, objects, size = _PACK.unpack(unseal("packing", PACK_KEY, sealed))
@@ -144,10 +145,14 @@ class Packs:
         sealed = self._state.store.get("packing", _REMOVAL_KEY)
         if sealed is not None:
             value = unseal("packing", _REMOVAL_KEY, sealed)
-            self.removal = RemovalProgress(*_REMOVAL.unpack_from(value))
+            self._set_removal(RemovalProgress(*_REMOVAL.unpack_from(value)))
             self.removal.key = value[_REMOVAL.size :]
         sealed = self._state.store.get("packing", _RECLAIMED_KEY)
         self._reclaimed_pack_id = b"" if sealed is None else unseal("packing", _RECLAIMED_KEY, sealed)
+
+    def _set_removal(self, removal: RemovalProgress) -> None:
+        self.removal = removal
+        self._state.has_hidden_records = removal.phase == _RECORDS
 
     def _store_pack(self, pack: Pack, changes: list[Change]) -> None:
         if pack.is_collected or pack.pack_id != self._state.pack.pack_id:
@@ -182,7 +187,7 @@ class Packs:
             self._store_pack(
                 Pack(command.pack_id, tid, command.collect, unless_marked=command.unless_marked), changes
             )
-            self.removal = self.removal.restart()
+            self._set_removal(self.removal.restart())
             changes.append(("packing", _REMOVAL_KEY, self.removal.sealed()))
             self._subscriptions.record_missed_pack(tid, changes)
             event = pb.PackEvent(tid=tid, collect=command.collect, last=not command.collect)
@@ -319,7 +324,7 @@ class Packs:
         self._state.data_bytes -= removal.size - self.removal.size
         changes += [self._state.as_change(), ("packing", _REMOVAL_KEY, removal.sealed())]
         self._state.store.write(changes)
-        self.removal = removal
+        self._set_removal(removal)
         return removal.phase != _DONE
 
     def _remove_records(self, removal: RemovalProgress, budget: int, changes: list[Change]) -> None:

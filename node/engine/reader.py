@@ -248,15 +248,13 @@ class Reader:
         """Return the header of the record at `key`, or None if no visible record has that key."""
         if key[8:] > self._state.last_tid:
             return None
-        return self._header_if_visible(key, self._state.store.get("records", key))
+        return self._header_if_visible(key, self._state.store.get("records", key), key[8:] <= self._state.pack.tid)
 
-    def _header_if_visible(self, key: bytes, sealed: bytes | None) -> RecordHeader | None:
+    def _header_if_visible(self, key: bytes, sealed: bytes | None, may_be_hidden: bool) -> RecordHeader | None:
         header = None if sealed is None else read_record_header(key, sealed)
         if header is None or header.first_fragment in self._state.orphaned:
             return None
-        if key[8:] <= self._state.pack.tid and (
-            header.no_data or self.latest_key(key[:8], self._state.pack.tid) != key
-        ):
+        if may_be_hidden and (header.no_data or self.latest_key(key[:8], self._state.pack.tid) != key):
             return None
         return header
 
@@ -394,6 +392,11 @@ class Reader:
             size += len(sealed)
             items += 1
             header = read_transaction_header(tid, sealed)
+            # A record at or before the pack tid counts twice, because it may need a second lookup to check for a
+            # later revision.
+            weight = 1 if tid > self._state.pack.tid else 2
+            if page and items + weight * (header.paged_oids + len(header.info.records) - 1) > MAX_PAGE_ITEMS:
+                return page, ScanPosition(tid)  # Do not read records that the next page must read again.
             info = self.transaction_info(header)
             if self._state.gaps:
                 info.gap_end = self._find_gap_end(tid)
@@ -408,9 +411,7 @@ class Reader:
                         if info.records or is_continuation
                         else ([], ScanPosition(tid, -at))
                     )
-                # A record at or before the pack tid counts twice, because it needs a second lookup to check for a
-                # later revision.
-                items += 1 if tid > self._state.pack.tid else 2
+                items += weight
                 if record is not None:
                     info.records.append(record)
                     size += 30 + len(record.data) + record.large
@@ -474,11 +475,12 @@ class Reader:
         self, oid: bytes, tid: bytes, max_data_bytes: int | None, sealed: bytes | None
     ) -> pb.StoredRecord | None:
         key = oid + tid
-        if tid > self._state.pack.tid and sealed is not None:
+        may_be_hidden = self._state.has_hidden_records and tid <= self._state.pack.tid
+        if sealed is not None and not may_be_hidden:
             data = read_new_data(key, sealed)
             if data is not None:  # Fast path for almost all records, which takes half the time.
                 return pb.StoredRecord(oid=oid, data=data)
-        header = self._header_if_visible(key, sealed)
+        header = self._header_if_visible(key, sealed, may_be_hidden)
         if header is None:
             if tid <= self._state.pack.tid:
                 return None

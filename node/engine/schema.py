@@ -121,7 +121,7 @@ def seal(value: bytes) -> bytes:
 def unseal(family: str, key: bytes, sealed: bytes) -> bytes:
     """Verify and strip the checksum of a stored value. Raises EngineError if the checksum does not match."""
     value = sealed[:-4]
-    if len(sealed) < 4 or int(google_crc32c.value(value)) != int.from_bytes(sealed[-4:], "big"):
+    if _checksum(value).to_bytes(4) != sealed[-4:]:
         raise EngineError(f"checksum mismatch for {family} {key.hex()}: the stored value is corrupt")
     return value
 

@@ -136,6 +136,8 @@ class EngineState:
     metered_from: bytes
     #: The latest pack in the log. Maintained by `Packs`.
     pack: Pack
+    #: Whether this node may still store records that the latest pack has hidden. Maintained by `Packs`.
+    has_hidden_records: bool = True
     #: The gaps in the history. `Commits` extends them, and `Packs` closes them.
     gaps: Gaps
     #: Whether a copy has begun and not ended. Maintained by `filling.py`, whose `find_filled_tid` interprets it.
