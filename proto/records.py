@@ -115,6 +115,15 @@ def record_class(data: bytes) -> RecordClass | None:
         return None
 
 
+def is_instance_record(data: bytes, wanted: RecordClass) -> bool:
+    """Return whether `data` is an unwrapped record of a top-level class. Most records need not be parsed."""
+    return (
+        data.find(wanted.name.encode(), 0, MAX_CLASS_BYTES) >= 0
+        and not is_wrapped(data)
+        and record_class(data) == wanted
+    )
+
+
 def may_have_attribute(data: bytes, name: str) -> bool:
     """Return False if an unwrapped record cannot have the attribute. True proves nothing: read the state."""
     return name.encode() in data

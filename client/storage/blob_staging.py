@@ -19,7 +19,7 @@ from raftstorage.client.cluster.blobs import SmallUpload, upload
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.records import RecordClass, is_wrapped, record_class
+from raftstorage.proto.records import RecordClass, is_instance_record, record_class
 from raftstorage.proto.tids import Z64
 
 from ..cluster import Cluster
@@ -112,7 +112,7 @@ def require_blob_support(cluster: Cluster) -> None:
 
 def is_blob_record(data: bytes) -> bool:
     """Return whether `data` is a blob's unwrapped record. Unlike ZODB's function, this imports no class."""
-    return not is_wrapped(data) and record_class(data) == _BLOB_CLASS
+    return is_instance_record(data, _BLOB_CLASS)
 
 
 def may_have_blob(data: bytes | None) -> bool:

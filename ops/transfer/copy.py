@@ -6,6 +6,7 @@ only the new transactions.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -22,7 +23,7 @@ from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import Ancestry, Position, compare_epochs
-from raftstorage.proto.records import unwrap
+from raftstorage.proto.records import is_wrapped, unwrap
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
@@ -42,6 +43,9 @@ from .endpoints import (
 )
 from .receipt import Receipt, RevisionId
 from .resume import ResumeCheck
+
+#: The pickled string "m" or "n", with which every strong reference to another database starts.
+_FOREIGN_REFERENCE_TAG = re.compile(rb"\x01(?:(?<=[UC\x8c]\x01)|(?<=[XTB]\x01)\0\0\0)[mn]")
 
 
 class CurrentRevisions:
@@ -365,10 +369,11 @@ class _CheckedTransactions:
 def _find_referenced_databases(data: bytes) -> set[str]:
     """Return the names of the other databases that a record refers to, or an empty set if it is unreadable."""
     try:
-        data = unwrap(data)
+        data = unwrap(data) if is_wrapped(data) else data
     except ValueError:
         return set()
-    if LIST_REFERENCE_OPCODES not in data:  # avoids parsing nearly all records
+    # This avoids parsing nearly all records. The opcodes alone also occur in most records with many references.
+    if LIST_REFERENCE_OPCODES not in data or not _FOREIGN_REFERENCE_TAG.search(data):
         return set()
     return {each.database for each in summarize(data).references if each.database and not each.weak}
 

@@ -22,8 +22,9 @@ from typing import Any, NamedTuple
 import google_crc32c
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import Z64, previous_tid
-from ZODB.FileStorage.FileStorage import TransactionRecord, packed_version
+from ZODB.FileStorage.FileStorage import Record, TransactionRecord, packed_version
 from ZODB.FileStorage.format import (
+    DATA_HDR,
     DATA_HDR_LEN,
     TRANS_HDR_LEN,
     CorruptedDataError,
@@ -40,6 +41,9 @@ _CHUNK_BYTES = 1 << 20
 _HEADER = re.compile(rb"(?=.{8}\0{3}.{5}[ pu].{6})", re.DOTALL)
 #: The format of Data.fs.checked, excluding its trailing checksum: the inode of Data.fs, and an IntactPrefix.
 _CHECKPOINT = struct.Struct(">QQ8s8s")
+_DATA_HEADER = struct.Struct(DATA_HDR)
+#: A transaction up to this size is read at once, and its records are kept in memory.
+MAX_BUFFERED_TRANSACTION_BYTES = 4 << 20
 _UNREADABLE = (CorruptedError, POSError, ValueError, struct.error, UnicodeDecodeError)
 
 
@@ -101,6 +105,16 @@ class _UnfinishedTransaction(_CorruptTransaction):
     """A transaction was only partly written. This is harmless at the end of the file."""
 
 
+class _Transaction(TransactionRecord):  # type: ignore[misc]
+    """A transaction of a Data.fs. Unless `records` is set, each iteration reads the records from the file."""
+
+    records: list[Any] | None = None
+
+    def __iter__(self) -> Iterator[Any]:
+        found: Iterator[Any] = super().__iter__() if self.records is None else iter(self.records)
+        return found
+
+
 class DataFile(FileStorageFormatter):  # type: ignore[misc]
     """Reads the transactions that a Data.fs contained when it was opened.
 
@@ -155,7 +169,8 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                 header = self._read_valid_header(position, last)
                 end = position + header.tlen + 8
                 is_selected = header.status != "u" and (start is None or header.tid >= start)
-                if is_selected:
+                records = self._read_plain_records(header, position) if is_selected else None
+                if is_selected and records is None:
                     self._check_records(header, position)
                 # the tid can be trusted, because the records carry the same tid
                 if stop is not None and header.tid > stop:
@@ -166,10 +181,12 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                 continue
             last = header.tid
             if is_selected:
-                yield TransactionRecord(
+                transaction = _Transaction(
                     header.tid, header.status, header.user, header.descr, header.ext,
                     position + header.headerlen(), position + header.tlen, self._file, position,
                 )  # fmt: skip
+                transaction.records = records
+                yield transaction
             position = end
 
     def scan_headers(self) -> tuple[bytes, bytes]:
@@ -309,6 +326,25 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         if position + header.recordlen() > self.size or (not header.plen and header.back >= position):
             raise CorruptedDataError(oid, None, position)
         return header
+
+    def _read_plain_records(self, header: Any, position: int) -> list[Any] | None:
+        """Return the records of a small transaction, if all of them are valid and have their own data.
+
+        This is the fast path for most transactions. For any other, it returns None, and `_check_records` decides.
+        """
+        if header.tlen > MAX_BUFFERED_TRANSACTION_BYTES:
+            return None
+        self._file.seek(position)
+        content = self._file.read(header.tlen)
+        records, at = [], header.headerlen()
+        while at + DATA_HDR_LEN < len(content):
+            oid, tid, _, location, version_length, size = _DATA_HEADER.unpack_from(content, at)
+            if tid != header.tid or location != position or version_length or not size:
+                return None
+            begin = at + DATA_HDR_LEN
+            records.append(Record(oid, tid, content[begin : begin + size], None, position + at))
+            at = begin + size
+        return records if at == len(content) == header.tlen else None
 
     def _check_records(self, header: Any, position: int) -> None:
         end = position + header.tlen

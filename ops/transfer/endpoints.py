@@ -41,11 +41,11 @@ from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import sync
-from ZODB.blob import FilesystemHelper
 from ZODB.DemoStorage import DemoStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
+from .blob_directory import SourceBlobDirectory
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound
 from .receipt import ReceiptFile
 
@@ -231,7 +231,7 @@ class FileEndpoint(Endpoint):
                 raise CommandError(
                     f"{blob_dir} is a blob cache (layout `{layout}`), not the blob directory of a Data.fs", 2
                 )
-            self._blobs = FilesystemHelper(str(blob_dir), layout)
+            self._blobs = SourceBlobDirectory(blob_dir, layout)
             self.open_blob = self._open
 
     def last_tid(self) -> bytes:
@@ -253,11 +253,11 @@ class FileEndpoint(Endpoint):
         return [each for _, each in sorted(self.file.known_corruptions.items())]
 
     def _has_file(self, record: Any) -> bool:
-        return Path(self._blobs.getBlobFilename(record.oid, record.tid)).exists()
+        return self._blobs.has_file(record.oid, record.tid)
 
     def _open(self, oid: bytes, tid: bytes) -> Any:
         try:
-            return Path(self._blobs.getBlobFilename(oid, tid)).open("rb")
+            return self._blobs.get_path(oid, tid).open("rb")
         except FileNotFoundError:
             raise POSKeyError(oid) from None
 

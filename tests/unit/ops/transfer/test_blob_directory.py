@@ -1,0 +1,22 @@
+"""The cached listings of a source's blob directory find exactly the files that exist."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from raftstorage.ops.transfer.blob_directory import SourceBlobDirectory
+from ZODB.blob import FilesystemHelper
+from ZODB.utils import p64
+
+
+@pytest.mark.parametrize("layout", ["bushy", "lawn"])
+def test_exactly_the_existing_files_are_found(tmp_path: Path, layout: str) -> None:
+    helper, oids = FilesystemHelper(str(tmp_path), layout), [0, 10, 255, 256, 1023]
+    for oid in oids:
+        helper.getPathForOID(p64(oid), create=True)
+        Path(helper.getBlobFilename(p64(oid), p64(7))).touch()
+    Path(helper.getPathForOID(p64(256))).with_name(".DS_Store").touch()
+    directory = SourceBlobDirectory(tmp_path, layout)
+    assert [oid for oid in range(1300) if directory.has_file(p64(oid), p64(7))] == oids
+    assert not any(directory.has_file(p64(oid), p64(8)) for oid in oids)
