@@ -50,6 +50,8 @@ _INDEX_ENTRY = Struct(">8s8sQII?")
 _FRAME = Struct(">8sQI")
 #: Index entry of a blob: its digest and its size.
 _BLOB = Struct(">32sQ")
+#: zstd's smallest block has 4 bytes, and its largest holds 128 KiB.
+_MAX_COMPRESSION_RATIO = 1 << 15
 #: Size limit of a reader's cache of decompressed frames and index blocks.
 MAX_CACHE_BYTES = 32 << 20
 
@@ -370,6 +372,9 @@ class Segment:
 
     def _decompress(self, data: bytes) -> bytes:
         try:
+            # The decompressor allocates the size that the frame's header states before it checks anything else.
+            if zstandard.frame_content_size(data) > len(data) * _MAX_COMPRESSION_RATIO:
+                raise self.corruption_error("a frame states an impossible size")
             return zstandard.ZstdDecompressor().decompress(data)
         except zstandard.ZstdError as error:
             raise self.corruption_error(str(error)) from None
