@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 
 #: A file is not evicted for this long after it was used, because the caller of `loadBlob` has yet to open it.
 MIN_IDLE_SECONDS = 3.0
+#: The same for the last scan, which `close` waits for.
+CLOSING_IDLE_SECONDS = 0.1
 
 
 class CacheEvictor:
@@ -44,6 +46,7 @@ class CacheEvictor:
         self._added_bytes = 0
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
+        self._needs_scan = False  # the latest scan was skipped, or had to keep files that were in use
         self._start_scan()
 
     def record_added(self, size: int) -> None:
@@ -55,12 +58,16 @@ class CacheEvictor:
             self._start_scan()
 
     def close(self) -> None:
-        """Prevent further scans, and wait for a scan in progress to finish."""
+        """Prevent further scans, and wait until the cache is within its size."""
         with self._mutex:
             self._closed.set()
             thread = self._thread
         if thread is not None:
             thread.join()
+        if self._needs_scan or self._added_bytes >= max(1, self._scan_interval_bytes):
+            time.sleep(CLOSING_IDLE_SECONDS)
+            self._scan(CLOSING_IDLE_SECONDS)
+            self._needs_scan, self._added_bytes = False, 0
 
     def _start_scan(self) -> None:
         with self._mutex:
@@ -72,28 +79,39 @@ class CacheEvictor:
         while True:
             with self._mutex:
                 self._added_bytes, added = 0, self._added_bytes
-            lock, remaining = None, 0
-            try:
-                lock = self._try_lock("bound")
-                if lock is not None:
-                    remaining = evict_files(self._directory, self._target_bytes, self._try_lock)
-            except OSError:
-                log.exception("failed to evict files from the blob cache %s", self._directory)
-            finally:
-                if lock is not None:
-                    lock.release()
-            if remaining > self._target_bytes and not self._closed.wait(MIN_IDLE_SECONDS):
+            has_scanned = self._scan(MIN_IDLE_SECONDS)
+            if has_scanned and self._needs_scan and not self._closed.wait(MIN_IDLE_SECONDS):
                 continue
             with self._mutex:
-                if lock is None:
+                if not has_scanned:
                     # Another process is scanning, or locking failed. Retry when the next file is added.
                     self._added_bytes += added
-                if lock is None or self._added_bytes < max(1, self._scan_interval_bytes) or self._closed.is_set():
+                if (
+                    not has_scanned
+                    or self._added_bytes < max(1, self._scan_interval_bytes)
+                    or self._closed.is_set()
+                ):
                     self._thread = None
                     return
 
+    def _scan(self, min_idle: float) -> bool:
+        """Evict files that have been unused for `min_idle` seconds. Return whether the scan could start."""
+        lock, self._needs_scan = None, False
+        try:
+            lock = self._try_lock("bound")
+            self._needs_scan = (
+                lock is None
+                or evict_files(self._directory, self._target_bytes, self._try_lock, min_idle) > self._target_bytes
+            )
+        except OSError:
+            log.exception("failed to evict files from the blob cache %s", self._directory)
+        finally:
+            if lock is not None:
+                lock.release()
+        return lock is not None
 
-def evict_files(directory: Path, target: int, lock: Callable[[str], FileLock | None]) -> int:
+
+def evict_files(directory: Path, target: int, lock: Callable[[str], FileLock | None], min_idle: float) -> int:
     """Remove the least recently used files until at most `target` bytes remain, and return the remaining size.
 
     Files that are locked or were just used are skipped, because they are about to be opened. A removed file that
@@ -110,7 +128,7 @@ def evict_files(directory: Path, target: int, lock: Callable[[str], FileLock | N
         try:
             with suppress(FileNotFoundError):
                 # The file may have been used since it was listed. A time far in the future protects no file.
-                if abs(time.time_ns() - _last_use_ns((directory / name).stat())) < MIN_IDLE_SECONDS * 1e9:
+                if abs(time.time_ns() - _last_use_ns((directory / name).stat())) < min_idle * 1e9:
                     continue
                 (directory / name).unlink()
         finally:

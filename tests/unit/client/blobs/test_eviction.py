@@ -49,10 +49,10 @@ def test_the_least_recently_used_file_is_evicted_first(
     blobs = opened()
     load_in_order(blobs, 1, 2, 3, 4, 5)
     blobs.load(p64(2), SERIAL)
-    assert evict_files(tmp_path / "blobs", 300, lock_nothing) == 300
+    assert evict_files(tmp_path / "blobs", 300, lock_nothing, 0) == 300
     assert committed_oids(tmp_path / "blobs") == [2, 4, 5]
-    assert evict_files(tmp_path / "blobs", 300, lock_nothing) == 300
-    assert evict_files(tmp_path / "blobs", 0, lock_nothing) == 0
+    assert evict_files(tmp_path / "blobs", 300, lock_nothing, 0) == 300
+    assert evict_files(tmp_path / "blobs", 0, lock_nothing, 0) == 0
     assert committed_oids(tmp_path / "blobs") == []
 
 
@@ -67,6 +67,7 @@ def test_a_locked_file_is_kept_and_an_evicted_open_file_stays_readable(
                 tmp_path / "blobs",
                 0,
                 lambda name: None if name == "1/0.0000000000000005.blob" else lock_nothing(name),
+                0,
             )
             == 100
         )
@@ -75,13 +76,12 @@ def test_a_locked_file_is_kept_and_an_evicted_open_file_stays_readable(
 
 
 @pytest.mark.parametrize("use", ["download", "load", "load during the scan", "publish"])
-def test_a_file_that_was_just_used_is_kept(opened, tmp_path, monkeypatch, use):
+def test_a_file_that_was_just_used_is_kept(opened, tmp_path, use):
     def lock(name):
         if use == "load during the scan":
             blobs.load(p64(2), SERIAL)
         return lock_nothing(name)
 
-    monkeypatch.setattr(eviction, "MIN_IDLE_SECONDS", 600)
     blobs = opened()
     load_in_order(blobs, 1, *([2] if use.startswith("load") else []))
     if use == "publish":
@@ -91,7 +91,7 @@ def test_a_file_that_was_just_used_is_kept(opened, tmp_path, monkeypatch, use):
     elif use != "load during the scan":
         blobs.load(p64(2), SERIAL)
     os.utime(blobs.load(p64(3), SERIAL), (time.time() + 86_400,) * 2)  # written while the clock was wrong
-    assert evict_files(tmp_path / "blobs", 0, lock) == 100
+    assert evict_files(tmp_path / "blobs", 0, lock, 600) == 100
     assert committed_oids(tmp_path / "blobs") == [2]
 
 
@@ -101,13 +101,21 @@ def test_a_kept_file_is_evicted_later_although_nothing_is_added(opened, tmp_path
     wait_for(lambda: not committed_oids(tmp_path / "blobs"), "a later scan")
 
 
+def test_closing_evicts_the_files_that_were_kept(opened, tmp_path, monkeypatch):
+    monkeypatch.setattr(eviction, "MIN_IDLE_SECONDS", 600)
+    blobs = opened(size=10)
+    blobs.load(p64(1), SERIAL)
+    blobs.close()
+    assert committed_oids(tmp_path / "blobs") == []
+
+
 def test_unrelated_files_are_not_evicted(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:
     blobs = opened()
     load_in_order(blobs, 1)
     for name in ("1/notes.txt", "tmp/BUC.blob", "other"):
         (tmp_path / "blobs" / name).write_bytes(bytes(1000))
     (tmp_path / "blobs" / "7").symlink_to("gone")  # simulates a directory that a cleaner removes during the scan
-    assert evict_files(tmp_path / "blobs", 0, lock_nothing) == 0
+    assert evict_files(tmp_path / "blobs", 0, lock_nothing, 0) == 0
     assert stray_files(tmp_path / "blobs") == ["1/notes.txt", "other"]
     assert (tmp_path / "blobs/tmp/BUC.blob").exists()
 
