@@ -111,13 +111,15 @@ def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
     - A secondary site, because it commits nothing of its own.
     - A site that was promoted after the backup's last run, because the promotion is the confirmation.
     - A cluster in which one of several voters was moved, because that copy runs only with the other voters.
+    - A directory that was moved after an older release's last run, because moving it may be part of the upgrade.
     """
     site, leader = cluster.site, cluster.site.leader
     if not site.accepts_writes or manifest.history in ("", cluster.history):
         return False
     if primary_promoted_at(cluster) > manifest.promoted:
         return False
-    forked_from = leader.given_up if sum(not each.learner for each in leader.members) > 1 else leader.past
+    copy_runs_alone = sum(not each.learner for each in leader.members) <= 1
+    forked_from = leader.past if copy_runs_alone and manifest.refuses_copies else leader.given_up
     if manifest.history in leader.past:
         return manifest.history in forked_from
     return bool(forked_from) and manifest.origin != cluster.history  # a secondary site has written the backup

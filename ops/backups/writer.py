@@ -160,6 +160,7 @@ def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manif
         packs=_last_pack_number(old, cluster),
         checked=complete_at,
         database_time=complete_at,
+        refuses_copies=True,
     )
 
 
