@@ -350,6 +350,9 @@ class NodeMetrics:
         for role in Role:
             self.role.labels(role.value).set_function(partial(_has_role, driver, role))
 
+    def watch_awaits_restore(self, awaits_restore: Callable[[], bool]) -> None:
+        self.awaits_restore.set_function(awaits_restore)
+
     def watch_queue(self, name: str, bound: Amount, measure: Callable[[], Amount]) -> None:
         """Export a queue's size and limit. `measure` runs in the HTTP thread, so it should only read counts."""
         self.queue_items.labels(name).set_function(lambda: measure().items)

@@ -116,7 +116,7 @@ class SharedResources:
         self.drain_rate = DrainRate()
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))
         metrics.watch_databases(self._samples)
-        metrics.awaits_restore.set_function(lambda: awaits_restore(driver.databases, limits))
+        metrics.watch_awaits_restore(lambda: awaits_restore(driver.databases, limits))
         self._watch_queues(driver, metrics, limits, bounds)
 
     def add_service(self, number: int, service: DatabaseService) -> None:
