@@ -329,4 +329,5 @@ def test_truncated_description_is_reported_by_the_exit_status(
     (problem,) = done("import", config, "--to", db_address, status=3)["problems"]
     assert problem.startswith("4465 bytes at the end of the description of transaction ")
     add(opened(config), "later", b"blob")
-    assert done("import", config, "--to", db_address, "--verify")["copied"]["transactions"] == 1
+    repeated = done("import", config, "--to", db_address, "--verify", status=3)
+    assert (repeated["copied"]["transactions"], repeated["problems"]) == (1, [problem])
