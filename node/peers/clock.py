@@ -19,6 +19,13 @@ log = logging.getLogger(__name__)
 CONFIRMATION_TTL_SECONDS = 30.0
 #: The last reading of a disconnected peer counts toward the median for this long. Clocks drift by seconds a day.
 READING_TTL_SECONDS = 86_400.0
+#: The monotonic clock that includes the time for which the machine slept. On macOS, that is CLOCK_MONOTONIC.
+_UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def read_uptime() -> float:
+    """Return a monotonic time in seconds that, unlike `time.monotonic`, advances while the machine sleeps."""
+    return time.clock_gettime(_UPTIME_CLOCK)
 
 
 class _Reading(NamedTuple):
@@ -55,7 +62,7 @@ class ClusterClock:
         node_id: int,
         voters: Callable[[], Set[int]],
         wall_clock: Callable[[], float] = time.time,
-        monotonic: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = read_uptime,
     ) -> None:
         self.wall_clock = wall_clock
         #: Returns the trusted time, or 0 if the cluster has none. The upkeep supervisor provides it.

@@ -15,7 +15,7 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
-from raftstorage.node.peers.clock import ClockReport
+from raftstorage.node.peers.clock import ClockReport, read_uptime
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.proto import PERIODS_LEVEL
@@ -40,8 +40,7 @@ MAX_OVERRULED_DRIFT_SECONDS = 2 * MAX_CLOCK_SKEW_SECONDS
 MIN_PLAUSIBLE_TIME = 1_577_836_800.0
 #: The search for a gap between tids runs on the event loop. After this many seeks, no tid counts as right.
 MAX_GAP_SEEKS = 1000
-#: The monotonic clocks with and without the time that the machine slept. Linux and macOS name them differently.
-_UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+#: The monotonic clock without the time for which the machine slept. Linux and macOS name it differently.
 _AWAKE_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 
 
@@ -93,7 +92,7 @@ class PeriodRecorder:
         if state.is_filling or state.site_role.following or state.site_role.stopped:
             self._previous = None
         elif self._proposed <= (driver.term, driver.applied_index):
-            slept = round(time.clock_gettime(_UPTIME_CLOCK) - time.clock_gettime(_AWAKE_CLOCK))
+            slept = round(read_uptime() - time.clock_gettime(_AWAKE_CLOCK))
             if (command := self.find_change(monotonic + slept)) is not None:
                 with suppress(NotLeader):  # leadership is being transferred
                     self._proposed = driver.term, driver.propose(pb.Command(periods=command).SerializeToString())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from raftstorage.node.peers.clock import CONFIRMATION_TTL_SECONDS, READING_TTL_SECONDS, ClockReport, ClusterClock
 
@@ -72,3 +74,18 @@ def test_only_voters_count() -> None:
     for learner in (4, 5):
         clock.record(learner, NOW + HOUR)
     assert clock.report() == ClockReport()
+
+
+@pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="imitates a suspend as Linux shows it")
+@pytest.mark.parametrize("seconds", [120, 8 * HOUR, 72 * HOUR])
+def test_readings_from_before_a_suspend_do_not_overrule_the_clock(
+    seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slept, read = 0.0, time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda clock: read(clock) + slept * (clock == time.CLOCK_BOOTTIME))
+    clock = ClusterClock(1, lambda: {1, 2, 3}, lambda: NOW + slept)
+    for node in (2, 3):
+        clock.record(node, NOW)
+    slept = seconds
+    assert clock.now() == NOW + seconds
+    assert not clock.report().is_confirmed
