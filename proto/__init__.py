@@ -78,6 +78,8 @@ SUBSCRIBER_INTERVAL_LEVEL = 14
 INITIAL_RESTORE_LEVEL = 14
 #: From this feature level on, a client can discard the uploads of an aborted transaction.
 DISCARD_UPLOADS_LEVEL = 14
+#: From this feature level on, a database records the size of a clock's error, confirmed times, and delayed upkeep.
+CONFIRMED_TIME_LEVEL = 15
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000
