@@ -53,6 +53,7 @@ from raftstorage.node.rpc.server import PortInUse, ServerCall
 from raftstorage.node.rpc.tls import SECURITY, Security
 from raftstorage.node.service.admin.cluster_monitor import REQUEST as WATCHED
 from raftstorage.node.service.admin.cluster_monitor import ClusterMonitor
+from raftstorage.node.service.admin.installation import describe_installation
 from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.reads.warm_list import WarmListFiles
@@ -70,7 +71,7 @@ from raftstorage.node.upkeep.supervisor import Supervisor
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.addresses import split_address
-from raftstorage.proto.admin_pb2 import ConnectionProblem
+from raftstorage.proto.admin_pb2 import ConnectionProblem, Installation
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.util.tracing import get_tracer
@@ -350,6 +351,7 @@ class Node:
         supervisor = Supervisor(
             upkeep, self.driver, self.identity.cluster_id, self._storage.services, runner, self._clock
         )
+        self.metrics.watch_installation(self._describe_installation)
         self.metrics.registry.register(UpkeepCollector(upkeep.settings, supervisor.read_state))
         return supervisor
 
@@ -536,7 +538,11 @@ class Node:
             clock=self._clock.report,
             starts=lambda: self._peers.handshaker.starts or pb.Starts(),
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
+            installation=self._describe_installation,
         )
+
+    def _describe_installation(self) -> Installation:
+        return describe_installation(self.options, self.driver.databases, follows=bool(self._upkeep.follow))
 
     def _problems(self) -> list[str]:
         """Return this node's current problems for `raftstorage status`, one line each, with advice."""

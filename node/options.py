@@ -11,6 +11,7 @@ from raftstorage.node.raft.membership import INTEGER_LIMIT
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.settings.node_flags import FLAGS, NodeConfig
+from raftstorage.proto.settings.upkeep import parse_separate_jobs
 from raftstorage.proto.stores.interface import StoreError
 from raftstorage.proto.stores.locations import open_blob_store, parse_location
 from raftstorage.proto.transport.dialing import is_unicast_ip
@@ -60,6 +61,10 @@ class NodeOptions(NodeConfig):
         if self.ask and not self.rejoin:
             raise OptionError("--ask requires --rejoin")
         self._check_addresses()
+        try:
+            parse_separate_jobs(self.separate_job)
+        except ValueError as error:
+            raise OptionError(f"--separate-job: {error}") from None
         _check_blob_store("--blob-store", self.blob_store)
         if self.advertise_ip and not is_unicast_ip(self.advertise_ip):
             raise OptionError(f"--advertise-ip {self.advertise_ip!r} is not the IP address of a host")

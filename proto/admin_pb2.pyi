@@ -17,7 +17,7 @@ class StatusRequest(_message.Message):
     def __init__(self, activity: _Optional[bool] = ..., database: _Optional[str] = ..., databases: _Optional[bool] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "clock_correction", "is_clock_disputed", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "awaits_restore", "upkeep")
+    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "clock_correction", "is_clock_disputed", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "awaits_restore", "installation", "selected", "upkeep")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +72,8 @@ class StatusReply(_message.Message):
     IS_OUT_OF_SPACE_FIELD_NUMBER: _ClassVar[int]
     CONNECTION_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     AWAITS_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    INSTALLATION_FIELD_NUMBER: _ClassVar[int]
+    SELECTED_FIELD_NUMBER: _ClassVar[int]
     UPKEEP_FIELD_NUMBER: _ClassVar[int]
     version: str
     protocol_version: int
@@ -127,8 +129,24 @@ class StatusReply(_message.Message):
     is_out_of_space: bool
     connection_problems: _containers.RepeatedCompositeFieldContainer[ConnectionProblem]
     awaits_restore: bool
+    installation: Installation
+    selected: DatabaseStatus
     upkeep: UpkeepStatus
-    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., awaits_restore: _Optional[bool] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., awaits_restore: _Optional[bool] = ..., installation: _Optional[_Union[Installation, _Mapping]] = ..., selected: _Optional[_Union[DatabaseStatus, _Mapping]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
+
+class Installation(_message.Message):
+    __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved")
+    HELM_RELEASE_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_BACKUP_FIELD_NUMBER: _ClassVar[int]
+    SEPARATE_JOBS_FIELD_NUMBER: _ClassVar[int]
+    NEVER_SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    UNSAVED_FIELD_NUMBER: _ClassVar[int]
+    helm_release: str
+    without_backup: bool
+    separate_jobs: _containers.RepeatedScalarFieldContainer[str]
+    never_succeeded: _containers.RepeatedScalarFieldContainer[str]
+    unsaved: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class UpkeepStatus(_message.Message):
     __slots__ = ("settings", "state", "unpacked")
@@ -247,7 +265,7 @@ class DatabasesReply(_message.Message):
     def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ..., initial_restore: _Optional[int] = ..., awaits_restore: _Optional[bool] = ...) -> None: ...
 
 class DatabaseStatus(_message.Message):
-    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "filled_to", "quota", "offloaded_bytes", "contended")
+    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "filled_to", "quota", "offloaded_bytes", "holds_writers", "contended")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -262,6 +280,7 @@ class DatabaseStatus(_message.Message):
     FILLED_TO_FIELD_NUMBER: _ClassVar[int]
     QUOTA_FIELD_NUMBER: _ClassVar[int]
     OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_WRITERS_FIELD_NUMBER: _ClassVar[int]
     CONTENDED_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
@@ -277,8 +296,9 @@ class DatabaseStatus(_message.Message):
     filled_to: bytes
     quota: int
     offloaded_bytes: int
+    holds_writers: bool
     contended: _containers.RepeatedCompositeFieldContainer[Contended]
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., holds_writers: _Optional[bool] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ...) -> None: ...
 
 class ChangeDatabasesRequest(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "initial_restore", "dry_run")

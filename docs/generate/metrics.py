@@ -12,7 +12,7 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
 from raftstorage.node.service.reads.tier_reader import TierReader
-from raftstorage.proto.admin_pb2 import Followed, UpkeepJob, UpkeepState
+from raftstorage.proto.admin_pb2 import Followed, Installation, UpkeepJob, UpkeepState
 from raftstorage.proto.storage_pb2 import PackState, Subscription
 from raftstorage.proto.transport.tls import TlsFiles
 
@@ -38,9 +38,10 @@ def render() -> list[str]:
     node.watch_databases(
         lambda: [
             DatabaseSample("example", False, PackState(phase="done"), subscriptions=subscribers, followed=site)
-            for site in (Followed(), Followed(untold=True))
+            for site in (Followed(), Followed(untold=True), Followed(stopped=True))
         ]
     )
+    node.watch_installation(Installation)
     missing = Path(__file__).with_name("no-certificate")
     node.watch_certificate(TlsFiles(missing, missing, missing))
     node.info.info(dict.fromkeys(("node_id", "cluster_id", "version"), ""))

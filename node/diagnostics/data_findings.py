@@ -10,11 +10,15 @@ from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.settings.upkeep import FOLLOW
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid
+from raftstorage.proto.util.text import format_size
 
 from .backups import is_subscriber_overdue
 from .finding import Finding
+from .installation import Adviser
+from .refusals import MAX_QUOTA_SHARE, find_refusal, list_databases
 from .status import NodeStatus, cluster_time, leader_of
 
 
@@ -23,22 +27,56 @@ def check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     leader = leader_of(statuses)
     if leader is None or (reply := leader.reply) is None:
         return
-    databases: list[tuple[str, pb.DatabaseStatus | pb.StatusReply]] = [
-        (each.name if each.number else "", each) for each in reply.databases
-    ]
-    for name, database in databases or [(reply.database, reply)]:
+    databases, adviser = list_databases(reply), Adviser.from_statuses(statuses)
+    replicator_advice = adviser.choose(
+        "check the log of raftstorage follow (or serve --follow)", chart=adviser.check_job_log(FOLLOW)
+    )
+    is_any_writable = any(not each.followed.stopped for each in databases)
+    for database in databases:
+        name = "" if reply.databases and not database.number else database.name
         location = join_database(leader.address or "HOST:PORT", name)
         # Without the name, the command in the advice would act on the default database.
         option = "" if is_default_name(name) else f" --database {location}"
         for finding in (
+            *check_refusal(database, location, adviser, is_any_writable=is_any_writable),
             *check_subscribers(database.copies, cluster_time(reply), option),
-            *check_site(database, cluster_time(reply), location, option),
+            *check_site(database, cluster_time(reply), location, option, replicator_advice),
             *check_filling(database, option),
         ):
             yield replace(finding, text=f"database {name}: {finding.text}") if option else finding
 
 
-def check_filling(database: pb.DatabaseStatus | pb.StatusReply, option: str) -> Iterator[Finding]:
+def check_refusal(
+    database: pb.DatabaseStatus, location: str, adviser: Adviser, *, is_any_writable: bool
+) -> Iterator[Finding]:
+    """Report a database that refuses commits, or that is close to its quota."""
+    refusal, used = find_refusal(database), database.bytes + database.offloaded_bytes
+    if refusal == "fenced":
+        site, is_default = database.followed.site, is_default_name(database.name) or not database.number
+        follow = adviser.choose(f"run raftstorage follow SITE --to {location}", chart="set the value follow.site")
+        drop = "" if is_default else f". If it has moved for good: raftstorage database drop {database.name}"
+        yield Finding(
+            f"commits are refused, because {site} has taken over and has fenced this site",
+            f"point the applications at that site. To make this a secondary site, {follow}{drop}",
+            grave=not is_any_writable,
+            advisory=is_default and is_any_writable,  # the default database cannot be dropped after it has moved
+        )
+    elif refusal == "restore":
+        yield Finding("commits are refused during an in-place restore", "wait for raftstorage restore --in-place")
+    if used > MAX_QUOTA_SHARE * database.quota > 0:
+        refused = "commits" if refusal == "quota" else "new blobs" if used >= database.quota else "large commits"
+        raise_quota = adviser.choose(
+            f"raise the quota: raftstorage database quota {database.name}=SIZE",
+            chart="raise the quota in the value quotas",
+        )
+        yield Finding(
+            f"{refused} are refused, because it uses {used / database.quota:.0%} of its quota of "
+            f"{format_size(database.quota)}",
+            f"delete content and pack the database, or {raise_quota}",
+        )
+
+
+def check_filling(database: pb.DatabaseStatus, option: str) -> Iterator[Finding]:
     if database.filled_to:
         is_incomplete = database.filled_to < database.last_tid
         yield Finding(
@@ -50,7 +88,7 @@ def check_filling(database: pb.DatabaseStatus | pb.StatusReply, option: str) -> 
 
 
 def check_site(
-    database: pb.DatabaseStatus | pb.StatusReply, now: float, location: str, option: str
+    database: pb.DatabaseStatus, now: float, location: str, option: str, replicator_advice: str
 ) -> Iterator[Finding]:
     """Report a secondary site that is not keeping up, and problems left over from a promotion."""
     if not database.HasField("followed"):
@@ -78,9 +116,7 @@ def check_site(
                 f"{location}, and repeat the changes that you need on the primary site",
             )
     elif found.trouble:
-        yield Finding(
-            f"replication from {found.site} is failing ({found.trouble})", "check the log of raftstorage follow"
-        )
+        yield Finding(f"replication from {found.site} is failing ({found.trouble})", replicator_advice)
     elif found.whole_from:
         yield Finding(
             f"this site cannot serve reads yet, because a pack at {found.site} removed transactions that had "
@@ -92,7 +128,7 @@ def check_site(
         since = f"for {now - found.complete:.0f} s" if found.complete else "yet"
         yield Finding(
             f"this cluster has not caught up with {found.site} {since}",
-            "check the log of raftstorage follow (or serve --follow), and the network between the sites",
+            f"check the network between the sites, and {replicator_advice}",
         )
 
 

@@ -13,6 +13,7 @@ from raftstorage.proto.util.text import format_count
 
 from .data_findings import check_databases
 from .finding import Finding
+from .installation import Adviser
 from .job_findings import check_jobs
 from .problems import split_problem
 from .status import (
@@ -197,10 +198,11 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
 def _check_progress(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report a cluster that awaits its restore, and a leader that does not complete writes."""
     if find_current_reply(statuses).awaits_restore:
+        adviser = Adviser.from_statuses(statuses)
+        cancel = adviser.choose("restart the nodes without --await-restore", chart="remove the value restore.from")
         yield Finding(
             "the cluster refuses applications until it has been restored from a backup",
-            "wait for raftstorage restore --initial, or check its log and repeat it. To start without data, "
-            "restart the nodes without --await-restore",
+            f"to do without the restore, {cancel}. Otherwise wait for it, {adviser.check_job_log('restore')}",
             grave=True,
         )
     if (reply := find_leader_reply(statuses)) is None:
@@ -246,7 +248,7 @@ def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> F
     elif DNS_ERROR in status.error:
         advice = "correct the address, or add the name to DNS"
     elif status.has_exited:
-        advice = "start it, or check its log"
+        advice = Adviser.from_statuses(statuses).start_node()
     elif any(peer.connected and _is_same_node(status, peer) for peer in _list_peers(statuses)):
         advice = "it is connected to the cluster, so check its load, and the network between it and this machine"
     return Finding(text, advice)
@@ -363,7 +365,12 @@ def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) ->
     has_exited = any(status.has_exited for status in own)
     if not has_exited and any(each.connected and each.node_id == peer.node_id for each in seen):
         return "another node is connected to it, so check whether it hangs, and its network to the leader"
-    first = "start it, or check its log" if has_exited else "check its machine and the network"
+    if (adviser := Adviser.from_statuses(statuses)).helm_release:
+        return (
+            f"{adviser.start_node()}. If its volume is lost, delete its claim and its pod "
+            "(docs/operations/kubernetes-operations.md, Replace a volume)"
+        )
+    first = adviser.start_node() if has_exited else "check its machine and the network"
     return (
         f"{first}. If its disk is lost, start it with an empty directory and --join. To remove it permanently: "
         f"raftstorage member remove {peer.node_id}"

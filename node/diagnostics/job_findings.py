@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
-from raftstorage.proto.settings.upkeep import VERIFY
+from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, IDLE_STATE, OFFLOAD
 
 from .finding import Finding
+from .installation import Adviser
 from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply
-from .upkeep import describe_differences, is_overdue
+from .upkeep import describe_differences, format_names, is_overdue
 
 #: The offloader is reported if its last complete pass is older than this.
 MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
@@ -17,15 +18,34 @@ MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
 
 def check_jobs(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report each job that does not do its work."""
+    yield from _check_first_success(statuses)
     yield from _check_offloader(statuses)
     yield from _check_upkeep(statuses)
+
+
+def _check_first_success(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report the separate jobs, and the replicator, that have never succeeded."""
+    source, adviser = find_current_reply(statuses), Adviser.from_statuses(statuses)
+    installation = source.installation
+    for job in () if source.awaits_restore else installation.never_succeeded:  # jobs wait for the restore
+        text, advice = f"the {job} job has never succeeded", adviser.check_job_log(job)
+        if job == BACKUP:
+            text = f"the backup job has never saved {format_names(installation.unsaved)}"
+            needs = adviser.choose(
+                " It needs --follow or --expect-every, and --all for named databases.", chart=""
+            )
+            advice = f"wait for its first run.{needs} If that is past, {advice}"
+        elif job not in installation.separate_jobs:
+            advice = "check the leader's log, and the network between the sites"
+        yield Finding(text, advice)
 
 
 def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report a halted blob store, and an offloader that fails or does not run."""
     if (reply := find_leader_reply(statuses)) is None:
         return
-    tier = reply.tier
+    tier, adviser = reply.tier, Adviser.from_statuses(statuses)
+    read_log = adviser.check_job_log(OFFLOAD)
     if tier.halted:
         yield Finding(
             "the blob store is halted, because another copy of this cluster has used it",
@@ -35,10 +55,16 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding(
             f"the offloader has not finished a pass for {age / 86_400:.1f} days"
             + (f" ({tier.problem})" if tier.problem else ""),
-            "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
+            adviser.choose(
+                "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
+                chart=read_log,
+            ),
         )
     elif tier.problem:
-        yield Finding(f"the offloader reports a problem ({tier.problem})", "check the offloader's log")
+        yield Finding(
+            f"the offloader reports a problem ({tier.problem})",
+            adviser.choose("check the offloader's log", chart=read_log),
+        )
 
 
 def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
@@ -52,8 +78,13 @@ def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             yield Finding(
                 f"the {job.name} job is overdue ({job.last_error if job.failures else job.state})", advice
             )
-        elif job.failures:  # a failed verification may mean corrupt data
-            yield Finding(f"the {job.name} job failed ({job.last_error})", advice, advisory=job.name != VERIFY)
+        elif job.failures:
+            yield Finding(f"the {job.name} job failed ({job.last_error})", advice)
+        elif job.name in CONTINUOUS_JOBS and not job.last_success and job.state != IDLE_STATE:
+            yield Finding(
+                f"the {job.name} job has never succeeded ({job.state})",
+                f"wait for its first pass. The leader logs its output as job={job.name}",
+            )
     # These are advisory, because `status --strict` must pass during the rolling restart that changes an option.
     if differences := "; ".join(describe_differences(statuses)):
         yield Finding(

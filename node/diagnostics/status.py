@@ -12,6 +12,8 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.records import record_class
 from raftstorage.proto.util.text import sanitize_text
 
+from .refusals import find_refusal, list_databases
+
 #: The number of leading digits of a client id that are displayed.
 SHORT_ID_LENGTH = 8
 #: A voter that has stored none of its pending entries for this long does not count toward the quorum.
@@ -149,12 +151,14 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
 
 
 def can_commit(statuses: Sequence[NodeStatus]) -> bool:
-    """Return whether the cluster has a quorum, and its leader accepts writes and completes them in time."""
+    """Return whether the cluster has a quorum, accepts writes to some database, and completes them in time."""
     reply = find_leader_reply(statuses)
     is_blocked = reply is not None and (
         reply.is_out_of_space or reply.uncommitted_seconds >= MAX_UNCOMMITTED_SECONDS
     )
-    return has_quorum(statuses) and not is_blocked and not find_current_reply(statuses).awaits_restore
+    current = find_current_reply(statuses)
+    is_refused = current.awaits_restore or all(map(find_refusal, list_databases(current)))
+    return has_quorum(statuses) and not (is_blocked or is_refused)
 
 
 def class_name(record: bytes) -> str:

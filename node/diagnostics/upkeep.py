@@ -8,6 +8,7 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
 
 from .databases import summarize_databases
+from .installation import Adviser
 from .status import NodeStatus, cluster_time, find_current_reply, list_replies
 
 #: A notice names at most this many databases.
@@ -47,14 +48,17 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     if in_use and (idle := [job.name for job in source.upkeep.state.jobs if job.name not in jobs]):
         return [
             f"upkeep jobs are idle ({', '.join(idle)}) because the default database is read-only, so they do not "
-            f"cover {_format_names(in_use)}. Promote the default database, or run the jobs separately"
+            f"cover {format_names(in_use)}. Promote the default database, or run the jobs separately"
         ]
+    jobs.update(source.installation.separate_jobs)
+    adviser = Adviser.from_statuses(statuses)
     unsaved = [each.status for each in writable if each.backup_age is None]
     names = [each.name for each in unsaved if any(each.last_tid)]
     has_no_backup = 0 < len(unsaved) == len(databases)
-    if BACKUP not in jobs and (has_no_backup or names):
-        subject = "this cluster" if has_no_backup else _format_names(names)
-        notices.append(f"there is no backup of {subject}. Set the node option backup, or run raftstorage backup")
+    if BACKUP not in jobs and not source.installation.without_backup and (has_no_backup or names):
+        subject = "this cluster" if has_no_backup else format_names(names)
+        advice = adviser.choose("the node option backup, or run raftstorage backup", chart="the value backup.to")
+        notices.append(f"there is no backup of {subject}. Set {advice}")
     trusted = source.upkeep.state.trusted_time
     if trusted and (days := (cluster_time(source) - trusted) // 86_400) > 0:
         notices.append(
@@ -63,13 +67,14 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         )
     if PACK not in jobs and source.upkeep.unpacked:
         notices.append(
-            f"no pack has removed the old history of {_format_names(source.upkeep.unpacked)}. To free disk space, "
-            "set the node option pack-days, or run raftstorage pack --days DAYS"
+            f"no pack has removed the old history of {format_names(source.upkeep.unpacked)}. To free disk space, "
+            f"set {adviser.choose('the node option pack-days', chart='the value pack.days')}, or run raftstorage "
+            "pack --days DAYS"
         )
     return notices
 
 
-def _format_names(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     more = len(names) - MAX_NAMED_DATABASES
     listed = ", ".join(names[:MAX_NAMED_DATABASES]) + (f" and {more} more" if more > 0 else "")
     return f"the database{'s' * (len(names) > 1)} {listed}"

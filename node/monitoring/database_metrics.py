@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from math import inf
+from math import inf, isnan
 from typing import NamedTuple
 
 from prometheus_client import Metric
 from prometheus_client.registry import Collector
 from raftstorage.node.diagnostics.backups import find_deadline
-from raftstorage.proto.admin_pb2 import Followed
+from raftstorage.node.diagnostics.refusals import find_refusal
+from raftstorage.proto.admin_pb2 import DatabaseStatus, Followed
 from raftstorage.proto.storage_pb2 import PackState, Subscription
 
 _PACK_PHASES = ("marking", "collecting", "removing", "done")
@@ -27,6 +28,7 @@ _HELP = {
     "database_clients": "Number of the database's clients that are connected to this node",
     "database_commits": "Transactions of the database applied by this node",
     "database_lacks_backup": "1 if the database has data but no backup, unless the node has --without-backup",
+    "database_refuses_commits": "Present, as 1, while the database refuses commits: fenced, restore or quota",
     "pack_running": "1 while the latest pack is running on this node",
     "pack_done": "Work completed in the current phase of the latest pack",
     "pack_size": "Total work in the current phase of the latest pack, or 0 if unknown",
@@ -75,6 +77,7 @@ class DatabaseSample(NamedTuple):
     quota: int = 0
     offloaded_bytes: int = 0
     lacks_backup: bool = False
+    holds_writers: bool = False
 
 
 class DatabaseCollector(Collector):
@@ -107,6 +110,15 @@ def _usage(database: DatabaseSample) -> Iterator[_Series]:
     if database.quota:
         yield "database_quota_bytes", database.quota, {}
         yield "database_quota_used_bytes", database.bytes + database.offloaded_bytes, {}
+    status = DatabaseStatus(
+        followed=database.followed,
+        holds_writers=database.holds_writers,
+        quota=database.quota,
+        bytes=0 if isnan(database.bytes) else int(database.bytes),
+        offloaded_bytes=database.offloaded_bytes,
+    )
+    if reason := find_refusal(status):
+        yield "database_refuses_commits", 1, {"reason": reason}
 
 
 def _maintenance(database: DatabaseSample) -> Iterator[_Series]:

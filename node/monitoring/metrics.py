@@ -37,7 +37,8 @@ from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
-from raftstorage.proto.admin_pb2 import Validity
+from raftstorage.proto.admin_pb2 import Installation, Validity
+from raftstorage.proto.settings.upkeep import CONTINUOUS_JOBS
 from raftstorage.proto.transport.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -222,6 +223,11 @@ class NodeMetrics:
         self.awaits_restore = gauge(
             "awaits_restore", "1 while this node refuses applications until the initial restore is complete"
         )
+        self._never_succeeded = gauge(
+            "job_never_succeeded",
+            "1 if a separate job or the replicator has never succeeded",
+            "task",
+        )
         self.database_bytes = gauge("database_bytes", "Approximate size of the database on disk")
         self.log_bytes = gauge("log_bytes", "Size of the Raft log on disk")
         self.objects = gauge("objects", "Approximate number of objects in the database")
@@ -363,6 +369,15 @@ class NodeMetrics:
     def watch_databases(self, samples: Callable[[], Iterable[DatabaseSample]]) -> None:
         """Export the state of each database. `samples` is called in the HTTP thread on each scrape."""
         self._databases.samples = samples
+
+    def watch_installation(self, describe: Callable[[], Installation]) -> None:
+        """Export which of the expected jobs have never succeeded. `describe` is called in the HTTP thread."""
+
+        def has_never_succeeded(job: str) -> float:
+            return job in describe().never_succeeded
+
+        for job in CONTINUOUS_JOBS:
+            self._never_succeeded.labels(job).set_function(partial(has_never_succeeded, job))
 
     def watch_starts(self, starts: Sequence[float], planned: Sequence[float]) -> None:
         self.unplanned_starts.set_function(lambda: len(recent_unplanned_starts(starts, planned, time.time())))

@@ -313,6 +313,10 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def oid_waiters(self) -> int:
         return self._coordinator.oids.waiting_count
 
+    @property
+    def holds_writers(self) -> bool:
+        return self._coordinator.write_hold.owner is not None
+
     def sample(self) -> DatabaseSample:
         """Return the database's metrics. Called in the HTTP thread."""
         engine, size = self._engine, (math.nan, math.nan)
@@ -331,6 +335,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             commits=self._driver.transactions,
             subscriptions=subscriptions,
             followed=site,
+            holds_writers=self.holds_writers,
             lacks_backup=not self.limits.without_backup and lacks_backup(subscriptions, engine.last_tid, site),
         )
 

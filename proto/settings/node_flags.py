@@ -247,6 +247,15 @@ class NodeConfig:
     without_backup: bool = _option(
         Group.UPKEEP, "", False, "The cluster is meant to have no backup, so no alert reports that."
     )
+    separate_job: Sequence[str] = _option(
+        Group.UPKEEP, "JOB", (),
+        "A job that runs outside the nodes, so that `status` reports it if it does not work: backup, offload, "
+        "follow, or pack, verify or backup-try with the time between runs, such as verify=7d.",
+    )
+    helm_release: str = _option(
+        Group.PROGRAMS, "NAMESPACE/NAME", "",
+        "This node's Helm release, so that `status` gives advice for the chart.",
+    )
 
 
 @dataclass(frozen=True)

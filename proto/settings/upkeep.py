@@ -4,6 +4,10 @@ A report is one line on the pipe that REPORT_VARIABLE names: its kind, a space, 
 their own pipe, because a command's output may quote whatever a tenant has stored.
 """
 
+from collections.abc import Iterable
+
+from raftstorage.proto.util.text import parse_duration
+
 BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
 #: The replicator of a secondary site. Unlike the other jobs, it runs on every node.
 FOLLOW = "follow"
@@ -27,3 +31,23 @@ PASS_REPORT = "pass"  # noqa: S105 - not a password
 ERROR_REPORT = "error"
 #: Maximum length of the text of a report.
 MAX_REPORT_CHARS = 500
+
+
+#: The jobs that `--separate-job` accepts. A continuous job shows its progress in the database.
+CONTINUOUS_JOBS, PERIODIC_JOBS = (BACKUP, OFFLOAD, FOLLOW), (PACK, VERIFY, BACKUP_TRY)
+
+
+def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:
+    """Return the interval in seconds of each job in `--separate-job`, or 0 if it has none. Raises ValueError."""
+    jobs = {}
+    for value in values:
+        name, has_interval, interval = value.partition("=")
+        if name not in (PERIODIC_JOBS if has_interval else CONTINUOUS_JOBS):
+            raise ValueError(
+                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or one of "
+                f"{', '.join(PERIODIC_JOBS)} with the longest time between its runs, as in verify=7d"
+            )
+        jobs[name] = parse_duration(interval, "d") if has_interval else 0.0
+        if has_interval and not jobs[name]:
+            raise ValueError(f"the interval in {value!r} is 0: give the longest time between two runs")
+    return jobs

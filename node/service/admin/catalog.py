@@ -88,9 +88,9 @@ class CatalogAdmin:
 
     def describe_all(self, caller: Caller) -> list[pb.DatabaseStatus]:
         """Describe the databases that the caller may read, all at the same log index."""
-        return [self._describe(row, caller) for row in readable_rows(self._driver.databases.catalog, caller)]
+        return [self.describe(row, caller) for row in readable_rows(self._driver.databases.catalog, caller)]
 
-    def _describe(self, row: DatabaseRow, caller: Caller) -> pb.DatabaseStatus:
+    def describe(self, row: DatabaseRow, caller: Caller) -> pb.DatabaseStatus:
         engine, service = self._driver.databases.engines[row.number], self._services.get(row.number)
         size, objects = engine.approximate_size()
         packing = self.pack_state(row)
@@ -109,6 +109,7 @@ class CatalogAdmin:
             copies=subscriber_statuses(engine, packing, caller),
             followed=site_status(engine),
             filled_to=engine.filled_tid,
+            holds_writers=service is not None and service.holds_writers,
         )
 
     def list_databases(self, caller: Caller) -> pb.DatabasesReply:
@@ -195,7 +196,7 @@ class CatalogAdmin:
         if request.HasField("initial_restore"):
             return ()
         if request.HasField("set_quota"):
-            status = self._describe(self.select(request.set_quota.name, caller), caller)
+            status = self.describe(self.select(request.set_quota.name, caller), caller)
             is_over = 0 < request.set_quota.quota < status.bytes + status.offloaded_bytes
             return [f"{status.name!r} already uses more than this quota"] if is_over else ()
         name = request.rename.name if request.HasField("rename") else request.drop.name

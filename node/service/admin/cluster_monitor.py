@@ -161,7 +161,7 @@ def _redact(status: NodeStatus) -> NodeStatus:
         return replace(status, address="", error=status.error.partition(":")[0])
     reply = pb.StatusReply()
     reply.CopyFrom(status.reply)
-    for name in ("history", "past", "given_up", "problems", "connection_problems"):
+    for name in ("history", "past", "given_up", "problems", "connection_problems", "selected"):
         reply.ClearField(name)
     if status.reply.problems:
         reply.problems.append(
@@ -176,6 +176,8 @@ def _redact(status: NodeStatus) -> NodeStatus:
     if reply.HasField("tier"):
         reply.tier.location = ""
         reply.tier.problem = reply.tier.problem and "run `raftstorage status` for details"
+    if reply.installation.helm_release:  # the pods' addresses follow from it
+        reply.installation.helm_release = "NAMESPACE/RELEASE"
     for job in reply.upkeep.state.jobs:
         job.location, job.last_error = "", job.last_error and "run `raftstorage status` for details"
     for settings in (reply.upkeep.settings, *reply.upkeep.state.members.values()):

@@ -158,6 +158,7 @@ class StatusSources:
         certificate: The validity of the first to expire of the certificates that the node needs.
         clock: How the node's clock compares with those of the other voters.
         upkeep: The settings and the state of the upkeep jobs.
+        installation: How the node was installed, and the jobs that run elsewhere.
     """
 
     connected: Callable[[int], bool] = lambda node: False
@@ -175,6 +176,7 @@ class StatusSources:
     starts: Callable[[], Starts] = Starts
     certificate: Callable[[], pb.Validity | None] = lambda: None
     upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
+    installation: Callable[[], pb.Installation | None] = lambda: None
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -257,7 +259,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             filled_to=engine.filled_tid,
             pack_wanted=packing.wanted,
             upkeep=None if caller.is_scoped else self._sources.upkeep(),
+            installation=None if caller.is_scoped else self._sources.installation(),
             database=row.name,
+            selected=None if request.databases else self._catalog.describe(row, caller),
             databases=self._catalog.describe_all(caller) if request.databases else (),
         )
         if service is not None:

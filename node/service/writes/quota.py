@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from raftstorage.node.diagnostics.refusals import quota_margin
 from raftstorage.node.engine.schema import metadata_bytes
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
@@ -20,10 +21,6 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import has_role
 from raftstorage.proto.util.text import format_size
 
-#: A commit without new blobs may exceed the quota by this percentage, or by MIN_MARGIN_BYTES if that is more.
-#: Deleting content takes a commit, and frees space only with the next pack. Other commits can use up the margin,
-#: so a commit that makes its objects smaller gets a second margin.
-MARGIN_PERCENT, MIN_MARGIN_BYTES = 10, 1 << 20
 #: A refused transaction stays refused for this long, even if space becomes free. Otherwise a delayed copy of its
 #: request could commit after the client has reported the failure.
 REFUSAL_SECONDS = 60.0
@@ -139,7 +136,7 @@ class QuotaGuard:
         quota = self._catalog.rows[self._engine.number].quota
         if not quota:
             return True
-        limit = quota + margins * _margin(quota)
+        limit = quota + margins * quota_margin(quota)
         room = limit - self._used_bytes() - self._uploads.unapplied_bytes + self._uploads.discarded_bytes - size
         if self._admitted_bytes > room:
             self._prune_admitted()
@@ -159,7 +156,7 @@ class QuotaGuard:
         sentences = [
             f"cannot write to the database {row.name!r}: it would exceed its quota of {format_size(row.quota)}",
             f"It uses {format_size(self._used_bytes())}, and commits without new blobs may use up to "
-            f"{format_size(row.quota + _margin(row.quota))}",
+            f"{format_size(row.quota + quota_margin(row.quota))}",
             "Delete content and pack the database, or ask the operator for a larger quota",
         ]
         if behind := [
@@ -177,7 +174,3 @@ class QuotaGuard:
         problem = failure(pb.TOO_LARGE, ". ".join(sentences))
         problem.over_quota = True
         return problem
-
-
-def _margin(quota: int) -> int:
-    return max(quota * MARGIN_PERCENT // 100, MIN_MARGIN_BYTES)

@@ -197,7 +197,8 @@ def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait
         follower.kill()
         follower.communicate()
     assert read(new) == "moved"
-    assert re.search(r"writes go to \S+/new-site", run("status", old))
+    fenced = CliRunner().invoke(app, ["status", old])
+    assert fenced.exit_code == 1 and re.search(r"writes go to \S+/new-site", fenced.stdout)
     assert re.search(rf"raftstorage follow \S+/new-site --to {old}", run("promote", old, status=1))
     assert list_databases(nodes)["1"]["followed"] is None
 

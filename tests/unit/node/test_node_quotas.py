@@ -13,8 +13,9 @@ import ZODB
 from persistent.list import PersistentList
 from raftstorage.client import CommitOutcomeUnknown, QuotaExceeded
 from raftstorage.client.cluster.catalog import CatalogRefused
+from raftstorage.node.diagnostics.refusals import MIN_MARGIN_BYTES
 from raftstorage.node.rpc.auth import Caller
-from raftstorage.node.service.writes.quota import MIN_MARGIN_BYTES, is_exempt
+from raftstorage.node.service.writes.quota import is_exempt
 from raftstorage.proto import storage_pb2 as pb
 from transaction.interfaces import TransientError
 from ZODB.blob import Blob, is_blob_record

@@ -1,0 +1,52 @@
+"""Words advice for the way in which a cluster was installed. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raftstorage.proto.settings.upkeep import FOLLOW, OFFLOAD
+
+from .status import NodeStatus, find_current_reply, list_replies
+
+#: The chart's component of each job whose pods have another name.
+_COMPONENTS = {OFFLOAD: "offloader", FOLLOW: "follower"}
+#: The command of each job that has another name.
+_COMMANDS = {OFFLOAD: "blobs offload", "backup-try": "backup try", "restore": "restore --initial"}
+
+
+@dataclass(frozen=True, slots=True)
+class Adviser:
+    """Chooses between advice for the Helm chart and for other installations.
+
+    `helm_release` is NAMESPACE/NAME, or empty if the chart did not start the nodes.
+    """
+
+    helm_release: str = ""
+
+    @classmethod
+    def from_statuses(cls, statuses: Sequence[NodeStatus]) -> Adviser:
+        replies = (find_current_reply(statuses), *list_replies(statuses))  # older nodes name no release
+        return cls(next(filter(None, (reply.installation.helm_release for reply in replies)), ""))
+
+    def choose(self, plain: str, *, chart: str) -> str:
+        return chart if self.helm_release else plain
+
+    def check_job_log(self, job: str) -> str:
+        """Return the advice to read the log of a job that the nodes do not run."""
+        selector = f"{self._selector},app.kubernetes.io/component={_COMPONENTS.get(job, job)}"
+        return self.choose(
+            f"check that raftstorage {_COMMANDS.get(job, job)} runs, and read its log",
+            chart=f"check that its pod starts, and read its log: kubectl logs {selector} --all-containers "
+            "--ignore-errors --tail=30",
+        )
+
+    def start_node(self) -> str:
+        return self.choose(
+            "start it, or check its log", chart=f"check its pod (kubectl get pods {self._selector})"
+        )
+
+    @property
+    def _selector(self) -> str:
+        namespace, _, name = self.helm_release.partition("/")
+        return f"-n {namespace} -l app.kubernetes.io/instance={name}"
