@@ -62,6 +62,26 @@ groups:
           summary: Cluster {{ $labels.job }} refuses applications until it has been restored from a backup.
           runbook: docs/operations/alerts.md#raftstorageawaitsrestore
 
+      - alert: RaftStorageCommitsRefused
+        # The default database stays fenced after it has moved away, which matters only if all databases are fenced.
+        expr: |
+          max by (namespace, job, database, reason) (
+            raftstorage_database_refuses_commits
+              and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
+              unless (
+                raftstorage_database_refuses_commits{database="1", reason="fenced"}
+                  and on (namespace, job, instance) (
+                    raftstorage_database_clients
+                      unless ignoring (reason) raftstorage_database_refuses_commits{reason="fenced"}
+                  )
+              )
+          )
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: The database {{ $labels.job }}/{{ $labels.database }} refuses commits ({{ $labels.reason }}).
+          runbook: docs/operations/alerts.md#raftstoragecommitsrefused
+
       - alert: RaftStorageDiskStalled
         expr: raftstorage_node_disk_stall_seconds >= 5
         for: 1m
@@ -253,6 +273,17 @@ groups:
         annotations:
           summary: The database {{ $labels.job }}/{{ $labels.database }} has data, but no backup of it has succeeded.
           runbook: docs/operations/alerts.md#raftstoragenobackup
+
+      - alert: RaftStorageJobNeverSucceeded
+        # The alert above covers backups. Jobs do not start before the initial restore is complete.
+        expr: |
+          min by (namespace, job, task) (raftstorage_node_job_never_succeeded{task!="backup"}) == 1
+            unless on (namespace, job) raftstorage_node_awaits_restore == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} has never succeeded.
+          runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
 
       - alert: RaftStorageCopyOverdue
         # Use the minimum, because a lagging node may not know about the latest backup.

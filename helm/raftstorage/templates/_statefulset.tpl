@@ -170,6 +170,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            # `status` reports the jobs that do not work, with advice for this release. Older images ignore both.
+            - name: RAFTSTORAGE_NODE_HELM_RELEASE
+              value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
+            {{- with include "raftstorage.separateJobs" . }}
+            - name: RAFTSTORAGE_NODE_SEPARATE_JOB
+              value: {{ . | quote }}
+            {{- end }}
             # Kubernetes 1.35 and later copies the machine's zone label to the pod. The chart also sets it from nodeSelector.
             - name: ZONE
               valueFrom:

@@ -40,3 +40,15 @@ spec:
           {{- include "raftstorage.task" (dict "root" . "name" $.name "command" (list "raftstorage" $.name) "args" $.args "afterRestore" true) | nindent 10 }}
 {{- end }}
 {{- end }}
+
+{{- /* The jobs that this release runs outside the nodes, as the node option `separate-job` takes them. */}}
+{{- define "raftstorage.separateJobs" }}
+{{- $jobs := list }}
+{{- if include "raftstorage.backupEnabled" . }}{{ $jobs = append $jobs "backup" }}{{ end }}
+{{- if dig "url" "" (.Values.blobStore | default dict) }}{{ $jobs = append $jobs "offload" }}{{ end }}
+{{- if dig "site" "" (.Values.follow | default dict) }}{{ $jobs = append $jobs "follow" }}{{ end }}
+{{- if dig "days" "" (.Values.pack | default dict) }}
+{{- $jobs = append $jobs (printf "pack=%ss" (include "raftstorage.longestPause" (.Values.pack.schedule | default "0 3 * * *"))) }}
+{{- end }}
+{{- join "," $jobs }}
+{{- end }}

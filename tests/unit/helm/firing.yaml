@@ -572,3 +572,38 @@ tests:
               summary: Cluster objects refuses applications until it has been restored from a backup.
               runbook: docs/operations/alerts.md#raftstorageawaitsrestore
       - {alertname: RaftStorageAwaitsRestore, eval_time: 22m, exp_alerts: []}
+
+  - name: a site is fenced, and in another cluster only the default database has moved away
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_role{job="objects", instance="a", role="leader"}', values: '1x20'}
+      - {series: 'raftstorage_database_clients{job="objects", instance="a", database="1"}', values: '0x20'}
+      - {series: 'raftstorage_database_refuses_commits{job="objects", instance="a", database="1", reason="fenced"}', values: '1x20'}
+      - {series: 'raftstorage_node_role{job="other", instance="a", role="leader"}', values: '1x20'}
+      - {series: 'raftstorage_database_clients{job="other", instance="a", database="1"}', values: '0x20'}
+      - {series: 'raftstorage_database_clients{job="other", instance="a", database="shop"}', values: '0x20'}
+      - {series: 'raftstorage_database_refuses_commits{job="other", instance="a", database="1", reason="fenced"}', values: '1x20'}
+    alert_rule_test:
+      - {alertname: RaftStorageCommitsRefused, eval_time: 14m, exp_alerts: []}
+      - alertname: RaftStorageCommitsRefused
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: objects, database: "1", reason: fenced}
+            exp_annotations:
+              summary: The database objects/1 refuses commits (fenced).
+              runbook: docs/operations/alerts.md#raftstoragecommitsrefused
+
+  - name: an offloader never works, and another one waits for a restore
+    interval: 5m
+    input_series:
+      - {series: 'raftstorage_node_job_never_succeeded{job="objects", instance="a", task="offload"}', values: '1x30'}
+      - {series: 'raftstorage_node_job_never_succeeded{job="other", instance="a", task="offload"}', values: '1x30'}
+      - {series: 'raftstorage_node_awaits_restore{job="other", instance="a"}', values: '1x30'}
+    alert_rule_test:
+      - alertname: RaftStorageJobNeverSucceeded
+        eval_time: 125m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, task: offload}
+            exp_annotations:
+              summary: The offload job of objects has never succeeded.
+              runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
