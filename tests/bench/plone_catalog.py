@@ -14,6 +14,9 @@ from ZODB.utils import get_pickle_metadata, load_current, z64
 
 from tests.bench import plone_site as site
 
+#: The names of these interfaces contain a modification time, so a rebuild changes them without any edit.
+GENERATED_SCHEMAS = "plone.dexterity.schema.generated."
+
 
 def check_trees(db: ZODB.DB) -> int:
     """Check every reachable tree, and return their number. Raises AssertionError if a tree is corrupt."""
@@ -68,6 +71,7 @@ def _query_catalog(catalog: Any) -> Iterator[tuple[object, object]]:
                 yield (name, "words", path), index.getEntryForObject(rid)
         elif index.meta_type in ("FieldIndex", "KeywordIndex", "BooleanIndex", "UUIDIndex", "DateIndex"):
             for value, rids in index.items():
-                yield (name, value), sorted(paths[rid] for rid in rids)
+                if not str(value).startswith(GENERATED_SCHEMAS):
+                    yield (name, value), sorted(paths[rid] for rid in rids)
     for path in paths.values():
         yield ("children", path), sorted(each.getPath() for each in catalog(path={"query": path, "depth": 1}))
