@@ -7,14 +7,15 @@ loop. A `Pipe` buffers a few chunks between the two. Do not call these functions
 from __future__ import annotations
 
 import os
+import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
 import google_crc32c
-from raftstorage.client.errors import BlobDamaged, RequestRefused
+from raftstorage.client.errors import BlobDamaged, ClusterError, RequestRefused
 from raftstorage.client.routing.blobs import Chunk, Download, Upload
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import (
@@ -33,6 +34,9 @@ from .loop import Waiter
 
 #: The number of bytes that an upload reads ahead from its file.
 READ_AHEAD_BYTES = 2 << 20
+#: The limits for a transaction's small blobs in flight. The leader has no more bytes in its log at once, and on a
+#: slow connection a larger window would use up the timeout of the last upload.
+MAX_SMALL_UPLOADS, MAX_SMALL_UPLOAD_BYTES = 256, 2 * BLOB_CHUNK_BYTES
 #: Read size for copying a blob file of an in-process node.
 COPY_BUFFER_BYTES = 1 << 20
 
@@ -202,6 +206,45 @@ def new_upload_id() -> bytes:
 MIN_LINK_BYTES = 1 << 20
 
 
+def upload_files(cluster: Cluster, paths: Iterable[Path], *, durable: bool) -> list[pb.Blob]:
+    """Upload a transaction's files like `link_or_upload`, and return their blob references in the same order.
+
+    Small files are sent concurrently, so that the nodes sync them together. If an upload fails, all are discarded.
+    """
+    blobs: list[pb.Blob] = []
+    in_flight: deque[tuple[SmallUpload, float]] = deque()
+
+    def wait_for_room(size: int) -> None:
+        room = MAX_SMALL_UPLOAD_BYTES - size - sum(each.blob.size for each, _ in in_flight)
+        while in_flight and (room < 0 or len(in_flight) >= MAX_SMALL_UPLOADS):
+            first, started = in_flight.popleft()
+            first.wait()
+            cluster.metrics.uncounted_calls["upload"].append(time.perf_counter() - started)
+            room += first.blob.size
+
+    try:
+        for path in paths:
+            wait_for_room(size := path.stat().st_size)
+            if size > BLOB_CHUNK_BYTES:
+                blobs.append(link_or_upload(cluster, path, durable=durable))
+                continue
+            with path.open("rb") as file:
+                small = SmallUpload(cluster, file.read(), restored=False)
+                in_flight.append((small, time.perf_counter()))
+                blobs.append(small.blob)
+                if durable:
+                    sync(file.fileno())
+        wait_for_room(MAX_SMALL_UPLOAD_BYTES + 1)
+    except BaseException as error:
+        if isinstance(error, Exception):  # a discard must follow its upload, but an interrupt does not wait
+            for small, _ in in_flight:
+                with suppress(ClusterError):
+                    small.wait()
+        discard_uploads(cluster, [each.upload_id for each in blobs])
+        raise
+    return blobs
+
+
 def link_or_upload(cluster: Cluster, path: Path, *, durable: bool) -> pb.Blob:
     """Upload a file like `upload`, but let an in-process node hard-link it if possible.
 
@@ -258,18 +301,18 @@ def discard_uploads(cluster: Cluster, upload_ids: Sequence[bytes]) -> None:
 
 
 class SmallUpload:
-    """A non-blocking upload of a restored blob that fits into one chunk.
+    """A non-blocking upload of a blob that fits into one chunk.
 
-    Many such uploads can be in flight concurrently.
+    Many such uploads can be in flight concurrently. See `upload` for `restored`.
     """
 
-    def __init__(self, cluster: Cluster, data: bytes) -> None:
+    def __init__(self, cluster: Cluster, data: bytes, *, restored: bool = True) -> None:
         self.blob = pb.Blob(upload_id=new_upload_id(), size=len(data), crc32c=crc32c(data))
         self._waiter: Waiter[tuple[pb.Event, str]] | None = None
         if data:
             source = _SingleChunkSource(data, self.blob.crc32c)
             flow = Upload(
-                cluster.context, source, self.blob.upload_id, len(data), cluster.wait_timeout, restored=True
+                cluster.context, source, self.blob.upload_id, len(data), cluster.wait_timeout, restored=restored
             ).run()
             self._waiter = cluster.start(flow)
             cluster.metrics.count_blob_bytes("sent", len(data))

@@ -68,13 +68,10 @@ class PendingBlobs:
 
         Files in a durable blob directory are also synced.
         """
-        for oid, path in self._paths.items():
-            if oid in self._uploaded:
-                continue
-            with zodb_errors(oid):
-                self._uploaded[oid] = remote.link_or_upload(
-                    self._cluster, path, durable=self._directory.is_durable
-                )
+        if paths := {oid: path for oid, path in self._paths.items() if oid not in self._uploaded}:
+            with zodb_errors():
+                blobs = remote.upload_files(self._cluster, paths.values(), durable=self._directory.is_durable)
+            self._uploaded.update(zip(paths, blobs, strict=True))
         return self._uploaded
 
     def discard_uploads(self) -> None:
