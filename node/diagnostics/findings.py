@@ -24,6 +24,7 @@ from .status import (
     can_commit,
     cluster_time,
     describe_client,
+    describe_no_reply,
     describe_object,
     find_current_reply,
     find_leader_reply,
@@ -54,8 +55,12 @@ MIN_HOT_SPOT_CONFLICTS, MIN_HOT_SPOT_SHARE = 30, 0.2
 CERTIFICATE_WARNING_SECONDS, CERTIFICATE_WARNING_SHARE = 14 * 86_400.0, 0.2
 #: The advice for a command that the nodes deny access to.
 TLS_ADVICE = "use --tls to give a directory with a certificate that the nodes accept"
-#: Maps a substring of a TLS verification error to the advice for it.
-_TLS_ERROR_ADVICE = {
+#: Maps a substring of a denial, or of a TLS verification error, to the advice for it.
+_DENIAL_ADVICE = {
+    "has no role for": "name one of those databases, or use a certificate or token with a role for this database",
+    "requires the role": "give a certificate (--tls) or a token (--token-file) that has this role",
+    "the token ": "give a token that the nodes' tokens file lists",
+    "was revoked": "use a new certificate",
     "by the node's clock": "correct the node's clock if it is wrong. Otherwise renew the certificate or its CA",
     "its CA certificate": "create a new CA, and issue new certificates for the nodes and clients",
     "the node's certificate has expired": "renew the node's certificate",
@@ -139,7 +144,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     if not replies:
         advice = "check the network, and start any node that is down. To query other nodes, use --database"
         if denied := next((status for status in statuses if status.denied), None):
-            advice = _tls_advice(denied, statuses)
+            advice = _denial_advice(denied, statuses)
         elif all(status.has_exited for status in statuses):
             advice = "start the nodes, or give other addresses with --database"
         if any(map(_is_waiting_to_join, statuses)):
@@ -151,7 +156,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             return
         if all(DNS_ERROR in status.error for status in statuses):
             advice = "give the nodes' addresses with --database"
-        yield Finding("no node responds", advice, grave=True)
+        yield Finding(describe_no_reply(statuses), advice, grave=True)
     elif leader is None and (known := max(reply.leader_id for reply in replies)):
         if any(reply.node_id == known for reply in replies):
             yield Finding(f"node {known} has stopped leading", "wait for the election to finish", grave=True)
@@ -225,22 +230,22 @@ def _is_waiting_to_join(status: NodeStatus) -> bool:
     return _NO_CLUSTER_ERROR in status.error
 
 
-def _tls_advice(denied: NodeStatus, statuses: Sequence[NodeStatus]) -> str:
-    """Return the advice for making this node and the command accept each other's certificates."""
+def _denial_advice(denied: NodeStatus, statuses: Sequence[NodeStatus]) -> str:
+    """Return the advice for making this node and the command accept each other's credentials."""
     advice = TLS_ADVICE
     if any(status.reply is not None for status in statuses):
         advice = "other nodes accept this certificate, so check this node's clock and its CA file"
-    return next((advice for text, advice in _TLS_ERROR_ADVICE.items() if text in denied.error), advice)
+    return next((advice for text, advice in _DENIAL_ADVICE.items() if text in denied.error), advice)
 
 
 def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> Finding:
     """Report a node that did not respond."""
     if status.is_pending:
         return Finding(f"waiting for the first response of {status.name}", "wait a moment", advisory=True)
-    text = f"{status.name} does not respond ({status.error})"
+    text = status.describe_failure()
     advice = "check its machine, its log and the network. If its process has exited, start it"
     if status.denied:
-        advice = _tls_advice(status, statuses)
+        advice = _denial_advice(status, statuses)
     elif _is_waiting_to_join(status):
         return Finding(
             f"{status.name} is in no cluster yet", "start the nodes that its log says it is waiting for"

@@ -49,7 +49,11 @@ class NodeStatus:
     @property
     def has_exited(self) -> bool:
         """Whether the node's host is reachable, but no process listens on the port."""
-        return self.reply is None and "refused" in self.error
+        return self.reply is None and not self.denied and "refused" in self.error
+
+    def describe_failure(self) -> str:
+        """Say why there is no response."""
+        return f"{self.name} {'denied access' if self.denied else 'does not respond'} ({self.error})"
 
 
 def list_replies(statuses: Sequence[NodeStatus]) -> list[pb.StatusReply]:
@@ -148,6 +152,16 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
     elif reply.leader_id not in running:
         return False
     return len((following & voters) - find_stalled_nodes(statuses)) > len(voters) // 2
+
+
+def is_denied(statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether nothing is known about the cluster because the nodes that were reached denied access."""
+    return any(status.denied for status in statuses) and not list_replies(statuses)
+
+
+def describe_no_reply(statuses: Sequence[NodeStatus]) -> str:
+    """Say why no node has given its status."""
+    return "access was denied" if is_denied(statuses) else "no node responds"
 
 
 def can_commit(statuses: Sequence[NodeStatus]) -> bool:

@@ -9,11 +9,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
+from raftstorage.node.rpc.denials import DenialLog
 from raftstorage.node.rpc.server import ServerCall
 from raftstorage.node.rpc.x509 import CertificateId, RevocationList, certificate_id
 from raftstorage.proto.auth import (
@@ -36,9 +38,6 @@ log = logging.getLogger(__name__)
 
 #: How often open streams are checked for revoked tokens and certificates.
 REVOCATION_CHECK_SECONDS = 1.0
-#: A refused call is logged once per reason in each REFUSAL_LOG_INTERVAL_SECONDS, for at most MAX_LOGGED_REFUSALS
-#: distinct reasons.
-REFUSAL_LOG_INTERVAL_SECONDS, MAX_LOGGED_REFUSALS = 60.0, 20
 #: Maximum length of text from an unauthenticated caller that is copied to the log.
 MAX_COMPLAINT_CHARS = 200
 #: Maximum length of a caller's name in the log.
@@ -60,6 +59,8 @@ class Caller:
     token: Token | None = None
     # Excluded from comparisons, because the certificate may be renewed during a session.
     certificate: CertificateId | None = field(default=None, compare=False)
+    #: Logs why the caller was denied something. Whatever refuses a caller for its roles must call this.
+    log_denial: Callable[[str], None] = field(default=lambda reason: None, compare=False, repr=False)
 
     def __str__(self) -> str:
         return self.name
@@ -121,7 +122,7 @@ class Authorizer:
         self._tokens = tokens
         self._revoked = revoked
         self._plain = plain
-        self._refused: dict[str, float] = {}
+        self._denials = DenialLog()
         self._streams: dict[asyncio.Task[Any], Caller] = {}
         self._watch: asyncio.TimerHandle | None = None
 
@@ -134,7 +135,11 @@ class Authorizer:
         needed = RPC_ROLES.get(method)
         if needed is None or not (has_role(caller.roles, needed) or (needed == "reader" and caller.is_scoped)):
             has = ", ".join(sorted(caller.roles)) or "none"
-            await self._refuse(call, f"{method} requires the role {needed or '?'}, but {caller} has {has}")
+            await self._refuse(
+                call, f"{method} requires the role {needed or '?'}, but {caller} has {has}", caller.name
+            )
+        if caller.name:
+            caller = replace(caller, log_denial=partial(self._denials.record, _host(call), caller.name))
         CALLER.set(caller)
         call.tenant = scopes_of(caller.roles) if caller.is_scoped else None
         plain = () if caller.name else ((_caller_kind(method), _host(call)),)
@@ -158,7 +163,7 @@ class Authorizer:
         except asyncio.CancelledError:
             if task is not None and (reason := self._revocation_reason(caller)):
                 task.uncancel()
-                await self._refuse(call, reason)
+                await self._refuse(call, reason, caller.name)
             raise
         finally:
             if task is not None:
@@ -208,27 +213,19 @@ class Authorizer:
             raise AssertionError("abort returned")
         return Caller(token.name, roles | token.roles, token, certificate)
 
-    async def _refuse(self, context: ServerCall, reason: str) -> None:
+    async def _refuse(self, context: ServerCall, reason: str, name: str = "") -> None:
         complaint = dict(context.invocation_metadata() or ()).get(TLS_FAILURE_KEY)
         logged_reason = (
             reason
             if complaint is None
             else f"its certificate was not accepted; the caller reports: {str(complaint)[:MAX_COMPLAINT_CHARS]!r}"
         )
-        self._log_refusal(f"refused {_host(context)}: {logged_reason}")
+        self._denials.record(_host(context), name, logged_reason)
         cause: tuple[tuple[str, str], ...] = ()
         if complaint is not None and context.validity_error:
             now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
             cause = ((TLS_FAILURE_KEY, f"{context.validity_error} by the node's clock, which shows {now}"),)
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason, cause)
-
-    def _log_refusal(self, what: str) -> None:
-        now = asyncio.get_running_loop().time()
-        for text in [text for text, at in self._refused.items() if now - at > REFUSAL_LOG_INTERVAL_SECONDS]:
-            del self._refused[text]
-        if what not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
-            self._refused[what] = now
-            log.warning("%s", what)
 
 
 def _host(call: ServerCall) -> str:

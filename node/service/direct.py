@@ -58,6 +58,7 @@ class DirectStreamServer:
         session = next((each for each in self._sessions if name and each.name == name), None)
         # Only the caller that opened the session may use it, because another caller may be less privileged.
         if session is not None and session.caller != CALLER.get():
+            CALLER.get().log_denial("a direct stream named the session of another caller")
             session = None
         task = asyncio.current_task()
         if session is None or task is None:

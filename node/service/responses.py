@@ -177,9 +177,15 @@ class Responder:
         self._accounting.metrics.refused[pb.Reason.Name(failure.reason).lower()] += 1
 
 
-def read_only(call: str) -> pb.Failure:
-    """Return the failure for a request that the session is not allowed to make."""
-    return failure(pb.READ_ONLY, f"{call} requires the role {REQUEST_ROLES[call]}, but the session is read-only")
+def deny_request(session: ClientSession, call: str) -> pb.Failure:
+    """Log a request that the session is not allowed to make, and return its failure."""
+    needed = REQUEST_ROLES[call]
+    cause = "the session is read-only"
+    if "vote" in session.allowed:
+        cause = f"{session.caller} has only {', '.join(sorted(session.roles))}"
+    message = f"{call} requires the role {needed}, but {cause}"
+    session.caller.log_denial(message)
+    return failure(pb.READ_ONLY, message)
 
 
 def restore_tid_of(request: Any) -> bytes:

@@ -53,7 +53,7 @@ from raftstorage.node.service.invalidations import InvalidationLog, queue_missed
 from raftstorage.node.service.reads.scheduler import ReadBarriers, ReadScheduler
 from raftstorage.node.service.reads.warm_list import WarmList
 from raftstorage.node.service.requests import REQUESTS, UNKNOWN, Components, build_handlers
-from raftstorage.node.service.responses import Responder, read_only
+from raftstorage.node.service.responses import Responder, deny_request
 from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState, find_epoch
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.session_stream import Context, read_requests, supervise_session
@@ -628,6 +628,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """Check a well-formed Hello against this database and its other clients."""
         found = check_selection(self._driver, session)
         if isinstance(found, pb.Failure):
+            if found.reason == pb.READ_ONLY:
+                session.caller.log_denial(found.message)
             return found
         return (
             check_identity(hello, self.database_id, self._leader(), self._versions.protocol)
@@ -683,7 +685,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             ):
                 self._writes.on_duplicate(responder)
             elif responder.call not in session.allowed:
-                responder.reject(read_only(responder.call))
+                responder.reject(deny_request(session, responder.call))
             elif not (kind.commits or kind.payload_field) and (problem := clean_fields(request)) is not None:
                 responder.reject(problem)
             else:

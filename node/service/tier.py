@@ -13,7 +13,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.reads.handlers import not_found
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.node.service.reads.tier_reader import ObjectUnavailable, Overloaded, TierReader
-from raftstorage.node.service.responses import Responder, read_only
+from raftstorage.node.service.responses import Responder, deny_request
 from raftstorage.node.service.session import now
 from raftstorage.node.service.validation import invalid, unsupported
 from raftstorage.node.transactions.errors import busy, failure, leadership_lost
@@ -203,7 +203,7 @@ class TierHandlers:
     def check_blob_store(self, request: pb.CheckBlobStore, responder: Responder) -> None:
         # Followers serve this request too, so the dispatcher has not checked the role.
         if responder.call not in responder.session.allowed:
-            responder.reject(read_only(responder.call))
+            responder.reject(deny_request(responder.session, responder.call))
             return
 
         def done(result: bytes | StoreError) -> None:

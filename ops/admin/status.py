@@ -21,6 +21,7 @@ from raftstorage.node.diagnostics.overview import (
 from raftstorage.node.diagnostics.status import (
     NodeStatus,
     find_common_timeline,
+    is_denied,
     leader_of,
 )
 from raftstorage.node.diagnostics.upkeep import list_notices
@@ -51,7 +52,8 @@ def print_status_table(statuses: Sequence[NodeStatus], console: Console) -> None
     if name := next((reply.database for reply in replies if not is_default_name(reply.database)), ""):
         title += f", database {name}"
     health = assess_health(statuses)
-    console.print(Text.assemble((health, HEALTH_STYLES[health]), f": {title}"), soft_wrap=True)
+    label = "access denied" if is_denied(statuses) else health  # the cluster may well be healthy
+    console.print(Text.assemble((label, HEALTH_STYLES[health]), f": {title}"), soft_wrap=True)
     ids = {peer.address: peer.node_id for _, peer in iter_peers(statuses)}
     table = Table(box=None, padding=(0, 2, 0, 0))
     for heading in ("node", "address", "role"):
@@ -62,7 +64,8 @@ def print_status_table(statuses: Sequence[NodeStatus], console: Console) -> None
     for status in statuses:
         reply = status.reply
         if reply is None:
-            table.add_row(str(ids.get(status.address, "?")), Text(status.address), "[red]no answer[/]")
+            state = "denied" if status.denied else "no answer"
+            table.add_row(str(ids.get(status.address, "?")), Text(status.address), f"[red]{state}[/]")
             continue
         role = f"[bold green]{reply.role}[/]" if reply.role == "leader" else reply.role
         table.add_row(

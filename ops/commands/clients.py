@@ -48,7 +48,7 @@ def list_clients(cluster: ClusterPoller, timeout: float) -> tuple[list[ClientSes
     """
     statuses = cluster.poll(timeout)
     reachable = [status.address for status in statuses if status.reply is not None]
-    errors = [f"{each.name} does not respond ({each.error})" for each in statuses if each.reply is None]
+    errors = [each.describe_failure() for each in statuses if each.reply is None]
     if not reachable:
         raise CommandError("; ".join(errors))
     found: dict[tuple[str, str], ClientSessions] = {}

@@ -10,7 +10,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.gc_marker import is_or_was_marked
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
-from raftstorage.node.diagnostics.status import leader_of
+from raftstorage.node.diagnostics.status import describe_no_reply, leader_of
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin.polling import STATUS_TIMEOUT_SECONDS, query_cluster
 from raftstorage.ops.admin.status import print_database_table
@@ -106,7 +106,7 @@ def list_(
     statuses = query_cluster(addresses and split_database(addresses)[0], timeout)
     if all(status.reply is None for status in statuses):
         reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)
-        raise CommandError(f"cannot list the databases: no node responds ({reasons})")
+        raise CommandError(f"cannot list the databases: {describe_no_reply(statuses)} ({reasons})")
     databases = summarize_databases(statuses)
     if not databases:
         raise CommandError("cannot list the databases: the cluster runs a release without named databases")

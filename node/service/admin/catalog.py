@@ -72,9 +72,10 @@ class CatalogAdmin:
             raise AdminError(grpc.StatusCode.NOT_FOUND, f"no database for which {caller} has a role exists")
         found = select_database(catalog, RequestedName(name), caller)
         if isinstance(found, Failure):
-            is_missing = found.reason == NO_SUCH_DATABASE
-            code = grpc.StatusCode.NOT_FOUND if is_missing else grpc.StatusCode.PERMISSION_DENIED
-            raise AdminError(code, found.message)
+            if found.reason == NO_SUCH_DATABASE:
+                raise AdminError(grpc.StatusCode.NOT_FOUND, found.message)
+            caller.log_denial(found.message)
+            raise AdminError(grpc.StatusCode.PERMISSION_DENIED, found.message)
         return found.row
 
     def services_of(self, caller: Caller) -> list[StorageService]:

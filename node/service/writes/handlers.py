@@ -18,7 +18,7 @@ from raftstorage.node.raft.types import Entry, NotLeader, Role
 from raftstorage.node.replica.admission import Amount, WriteKind
 from raftstorage.node.replica.budgets import Budget, Budgets, Share
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.service.responses import Responder, read_only, restore_tid_of
+from raftstorage.node.service.responses import Responder, deny_request, restore_tid_of
 from raftstorage.node.service.session import ClientSession, now
 from raftstorage.node.service.validation import (
     MAX_PENDING_BYTES,
@@ -186,7 +186,9 @@ class WriteHandlers:
         self, session: ClientSession, transaction: pb.Transaction, is_vote: bool
     ) -> pb.Failure | None:
         if "hold_writers" not in session.allowed:
-            return failure(pb.READ_ONLY, "an in-place restore requires the role operator")
+            reason = "an in-place restore requires the role operator"
+            session.caller.log_denial(reason)
+            return failure(pb.READ_ONLY, reason)
         if is_vote or transaction.tid:
             return failure(pb.INVALID, "an in-place restore must commit in one phase, and cannot set its own tid")
         return unsupported("in-place restores") if self._level() < IN_PLACE_LEVEL else None
@@ -268,7 +270,7 @@ class WriteHandlers:
                 rejection = self._add_part(session, request, now())
             else:
                 rejection = self._assembler.reject(
-                    session, transaction_id, number, read_only(responder.call), now()
+                    session, transaction_id, number, deny_request(session, responder.call), now()
                 )
         responder(pb.Event(failure=rejection) if rejection is not None and ready else None)
 

@@ -137,6 +137,7 @@ class SubscriptionHandlers:
             return
         caller, existing = responder.session.caller, self._driver.engine.subscriptions.by_name.get(request.name)
         if existing is not None and not _may_change(responder.session, existing, removes=request.HasField("ends")):
+            caller.log_denial(f"the subscription {request.name!r} does not belong to {caller}")
             responder.reject(
                 invalid(
                     f"cannot change the subscription {request.name!r}: it does not belong to {caller}. Use the "

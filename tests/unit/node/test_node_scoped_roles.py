@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,13 +16,15 @@ from raftstorage.client import AccessDenied, NoSuchDatabase, QuotaExceeded
 from raftstorage.client.cluster import Call, admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service.requests import REQUESTS
+from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2, storage_pb2_grpc
 from raftstorage.proto.addresses import FallbackName
 from raftstorage.proto.auth import REQUEST_ROLES, RPC_ROLES, has_role, new_token
 from raftstorage.proto.tids import MAX_TID, Z64
 from raftstorage.proto.transport.channels import SESSION_KEY
-from raftstorage.proto.transport.tls import client_access
+from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
+from typer.testing import CliRunner
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 
@@ -90,6 +93,33 @@ def test_a_scoped_role_opens_only_its_database(secured: Secured, hosting: Hostin
         hosting.storage(tls=tls)
     assert hosting.handshake(client_access(tls), database=RIVAL, looks_out=True).HasField("failure")
     assert "cannot name a database" in denial(lambda: hosting.handshake(client_access(tls)))
+
+
+@pytest.mark.parametrize("path", ["session", "request", "status", "clients", "database list"])
+def test_a_denied_caller_is_told_so_and_is_logged_once(
+    secured: Secured,
+    hosting: Hosting,
+    path: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv(TLS_VARIABLE, "")  # set by the option
+    name, roles = f"tenant of {path}", [] if path == "database list" else ["reader/shop"]
+    tls = secured.authority.issue(secured.directory / "denied", *roles, name=name)
+    for _ in range(2):
+        if path == "session":
+            with pytest.raises(AccessDenied):
+                hosting.storage(RIVAL, tls=tls)
+        elif path == "request":
+            with pytest.raises(admin.SiteRoleRefused, match="requires the role writer"):
+                admin.get_site_role(hosting.storage("shop", tls=tls).cluster)
+        else:
+            location = f"{secured.nodes.addresses}/{RIVAL}"
+            done = CliRunner().invoke(app, [*path.split(), "--database", location, "--tls", str(tls)])
+            assert done.exit_code and "denied" in done.output, done.output
+            assert not re.search("unavailable|respond|no answer|use --tls", done.output), done.output
+    (record,) = [each for each in caplog.records if each.name.endswith(".denials")]
+    assert vars(record)["by"] == name and "role" in record.message
 
 
 def test_roles_combine_per_database(secured: Secured, hosting: Hosting) -> None:

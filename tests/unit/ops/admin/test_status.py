@@ -64,7 +64,7 @@ def test_tls_advice_addresses_the_side_that_is_not_trusted(reason: str, advice: 
     for statuses in ([refused], [node(1, "leader", 1), node(2, "follower", 1), refused]):
         if len(statuses) > 1 and "rejected this" in reason:
             advice = "other nodes accept this certificate, so check this node's clock"
-        report = [finding for finding in diagnose(statuses) if "respond" in finding.text]
+        report = [finding for finding in diagnose(statuses) if "denied" in finding.text]
         assert report and all(finding.advice.startswith(advice) for finding in report)
 
 
