@@ -140,6 +140,8 @@ class Authority:
         if self.path.exists() and not self.path.is_dir():
             raise CommandError(f"{self.path} is not a directory", 2)
         self.path.mkdir(parents=True, exist_ok=True)
+        if not any(self.path.iterdir()):  # a directory with other files may be meant for git
+            (self.path / ".gitignore").write_text("# This directory contains private keys.\n*\n")
         with self._locked():
             numbers = self._numbers()
             if numbers and not again:

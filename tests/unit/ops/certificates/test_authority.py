@@ -204,7 +204,7 @@ def test_invalid_arguments_are_rejected(
 ) -> None:
     with pytest.raises(ValueError, match=reason):
         home.issue(name, **given)
-    assert [each.name for each in home.path.iterdir()] == ["authority"]
+    assert {each.name for each in home.path.iterdir()} == {".gitignore", "authority"}
 
 
 def test_nothing_is_issued_without_a_valid_ca(home: Authority, tmp_path: Path) -> None:
