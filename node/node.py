@@ -29,6 +29,7 @@ from raftstorage.node.membership.bootstrap import check_member_list, resolve_ide
 from raftstorage.node.membership.discovery import discover_leader
 from raftstorage.node.membership.join import LearnerPromotion
 from raftstorage.node.monitoring.activity import ActivityRecorder
+from raftstorage.node.monitoring.client_certificates import ClientCertificateCollector
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.tracing import TracedLogWriter, TracedObserver, TracedTransport, Tracing
@@ -267,6 +268,7 @@ class Node:
         self.metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
         if self._security.files is not None and self._security.files.certificate is not None:
             self.metrics.watch_certificate(self._security.files)
+            self.metrics.registry.register(ClientCertificateCollector(self._security.list_client_certificates))
         await disk.poll()
         serve = partial(
             StorageService,

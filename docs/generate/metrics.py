@@ -7,10 +7,12 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 from raftstorage.client.cluster.metrics import Metrics
+from raftstorage.node.monitoring.client_certificates import ClientCertificateCollector
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.monitoring.tier_metrics import TierCollector
 from raftstorage.node.monitoring.upkeep_metrics import UpkeepCollector
+from raftstorage.node.rpc.x509 import ClientCertificate
 from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.proto.admin_pb2 import Followed, Installation, UpkeepJob, UpkeepState
 from raftstorage.proto.storage_pb2 import PackState, Subscription
@@ -44,6 +46,7 @@ def render() -> list[str]:
     node.watch_installation(Installation)
     missing = Path(__file__).with_name("no-certificate")
     node.watch_certificate(TlsFiles(missing, missing, missing))
+    node.registry.register(ClientCertificateCollector(lambda: [ClientCertificate("example", 0, 0)]))
     node.info.info(dict.fromkeys(("node_id", "cluster_id", "version"), ""))
     client_registry = CollectorRegistry()
     Metrics("example", client_registry)

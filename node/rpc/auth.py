@@ -17,7 +17,13 @@ from typing import Any
 import grpc
 from raftstorage.node.rpc.denials import DenialLog
 from raftstorage.node.rpc.server import ServerCall
-from raftstorage.node.rpc.x509 import CertificateId, RevocationList, certificate_id
+from raftstorage.node.rpc.x509 import (
+    CertificateId,
+    ClientCertificate,
+    RevocationList,
+    certificate_id,
+    describe_client_certificate,
+)
 from raftstorage.proto.auth import (
     RPC_ROLES,
     SCHEME,
@@ -43,6 +49,7 @@ MAX_COMPLAINT_CHARS = 200
 #: Maximum length of a caller's name in the log.
 MAX_NAME_CHARS = 100
 _BEARER = "Bearer "
+_GUEST = "a client without a certificate"
 _FULL_ACCESS: frozenset[Role] = frozenset({"peer"})
 
 
@@ -124,14 +131,22 @@ class Authorizer:
         self._plain = plain
         self._denials = DenialLog()
         self._streams: dict[asyncio.Task[Any], Caller] = {}
+        #: The name and the PEM certificate of each client or command that has a call in flight.
+        self._presented: dict[ServerCall, tuple[str, str]] = {}
         self._watch: asyncio.TimerHandle | None = None
+
+    def list_client_certificates(self) -> list[ClientCertificate]:
+        """Return the certificates of the connected clients and commands, but not of nodes. Thread-safe."""
+        presented = set(self._presented.copy().values())
+        return [found for each in presented if (found := describe_client_certificate(*each))]
 
     async def guard(self, method: str, call: ServerCall, serve: Callable[[], Awaitable[None]]) -> None:
         """Serve a call if the caller is authorized.
 
         No message is read before the check, because an unauthenticated caller could send a very large one.
         """
-        caller = await self._authenticate(call)
+        details = call.auth_context()
+        caller = await self._authenticate(call, details)
         needed = RPC_ROLES.get(method)
         if needed is None or not (has_role(caller.roles, needed) or (needed == "reader" and caller.is_scoped)):
             has = ", ".join(sorted(caller.roles)) or "none"
@@ -144,9 +159,12 @@ class Authorizer:
         call.tenant = scopes_of(caller.roles) if caller.is_scoped else None
         plain = () if caller.name else ((_caller_kind(method), _host(call)),)
         self.plaintext_calls.update(plain)
+        if caller.name and "peer" not in caller.roles and (name := _certificate_name(details)) != _GUEST:
+            self._presented[call] = name, b"".join(details.get("x509_pem_cert", ())).decode()
         try:
             await self._serve(serve, call, caller)
         finally:
+            self._presented.pop(call, None)
             self.plaintext_calls.subtract(plain)
             self.plaintext_calls += Counter()  # drops the entries whose count is zero
 
@@ -189,13 +207,12 @@ class Authorizer:
         again = asyncio.get_running_loop().call_later
         self._watch = again(REVOCATION_CHECK_SECONDS, self._check_revocations) if self._streams else None
 
-    async def _authenticate(self, context: ServerCall) -> Caller:
-        found = context.auth_context()
+    async def _authenticate(self, context: ServerCall, found: dict[str, Iterable[bytes]]) -> Caller:
         if b"ssl" not in found.get("transport_security_type", ()):
             if not self._plain:
                 await self._refuse(context, "this node does not accept plaintext connections")
             return Caller()
-        name = _display_name([*found.get("x509_common_name", ()), *found.get("x509_subject_alternative_name", ())])
+        name = _certificate_name(found)
         roles = roles_from_uris(uri.decode(errors="replace") for uri in found.get("peer_uri", ()))
         certificate = None
         if self._revoked is not None:
@@ -232,15 +249,15 @@ def _host(call: ServerCall) -> str:
     return call.peer().rpartition(":")[0]
 
 
-def _display_name(names: Iterable[bytes]) -> str:
+def _certificate_name(details: dict[str, Iterable[bytes]]) -> str:
     """Return the first certificate name that is not just a role URI, sanitised for logging. Never returns "".
 
-    `names` starts with the common name, which is empty if the certificate has none.
+    `details` is the call's authentication context. The common name comes first, if the certificate has one.
     """
-    for found in names:
+    for found in (*details.get("x509_common_name", ()), *details.get("x509_subject_alternative_name", ())):
         name = "".join(filter(str.isprintable, found.decode(errors="replace")))[:MAX_NAME_CHARS].strip()
         if name and not name.startswith(SCHEME):
-            return "a client without a certificate" if name == GUEST_NAME else name
+            return _GUEST if name == GUEST_NAME else name
     return "a certificate without a name"
 
 

@@ -18,7 +18,7 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.rpc.x509 import RevocationList
+from raftstorage.node.rpc.x509 import ClientCertificate, RevocationList
 from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.tls import (
     GUEST_CERTIFICATE,
@@ -116,6 +116,10 @@ class Security:
         health_pb2_grpc.add_HealthServicer_to_server(health, server)
         server.listen(self._probes)
         return [server]
+
+    def list_client_certificates(self) -> list[ClientCertificate]:
+        """Return the certificates of the connected clients. Thread-safe."""
+        return self._authorizer.list_client_certificates()
 
     def problems(self) -> list[str]:
         """Return the current security problems for `raftstorage status`, one line each."""

@@ -40,6 +40,24 @@ class CertificateId(NamedTuple):
 UNPARSABLE = CertificateId(b"", 0)
 
 
+class ClientCertificate(NamedTuple):
+    """The name in a caller's certificate, and the Unix times at which its validity begins and ends."""
+
+    name: str
+    begin: float
+    end: float
+
+
+@lru_cache(maxsize=1024)
+def describe_client_certificate(name: str, certificate: str) -> ClientCertificate | None:
+    """Describe a PEM certificate that a handshake has verified. Returns None if it cannot be parsed."""
+    try:
+        found = validity(certificate)
+    except ValueError:
+        return None
+    return ClientCertificate(name, found.begin, found.end)
+
+
 def certificate_id(certificate: str) -> CertificateId:
     """Return the issuer and serial number of a PEM certificate that a handshake has verified."""
     from cryptography import x509

@@ -435,11 +435,17 @@ groups:
             and raftstorage_node_certificate_expiry_timestamp_seconds - time() < 0.2 * (
               raftstorage_node_certificate_expiry_timestamp_seconds
                 - raftstorage_node_certificate_begin_timestamp_seconds)
+          or min by (namespace, job, client) (
+            raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+              and raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 0.2 * (
+                raftstorage_node_client_certificate_expiry_timestamp_seconds
+                  - raftstorage_node_client_certificate_begin_timestamp_seconds))
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: >-
-            The certificate of {{ $labels.instance }}, or its CA certificate, expires in
+            The certificate of {{ if $labels.client }}the client {{ $labels.client }}{{ else }}{{ $labels.instance }},
+            or its CA certificate,{{ end }} expires in
             {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstoragecertificateends
 

@@ -607,3 +607,19 @@ tests:
             exp_annotations:
               summary: The offload job of objects has never succeeded.
               runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
+
+  - name: one client's certificate of a year ends in ten days, and another client's certificate lasts only ten days
+    interval: 5m
+    input_series:
+      - {series: 'raftstorage_node_client_certificate_begin_timestamp_seconds{job="objects", instance="a", client="shop"}', values: '-30672000x12'}
+      - {series: 'raftstorage_node_client_certificate_expiry_timestamp_seconds{job="objects", instance="a", client="shop"}', values: '864000x12'}
+      - {series: 'raftstorage_node_client_certificate_begin_timestamp_seconds{job="objects", instance="a", client="blog"}', values: '0x12'}
+      - {series: 'raftstorage_node_client_certificate_expiry_timestamp_seconds{job="objects", instance="a", client="blog"}', values: '864000x12'}
+    alert_rule_test:
+      - alertname: RaftStorageCertificateEnds
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, client: shop}
+            exp_annotations:
+              summary: The certificate of the client shop expires in 9d 23h 0m 0s.
+              runbook: docs/operations/alerts.md#raftstoragecertificateends

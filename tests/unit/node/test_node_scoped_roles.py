@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import AsyncMock
@@ -120,6 +122,26 @@ def test_a_denied_caller_is_told_so_and_is_logged_once(
             assert not re.search("unavailable|respond|no answer|use --tls", done.output), done.output
     (record,) = [each for each in caplog.records if each.name.endswith(".denials")]
     assert vars(record)["by"] == name and "role" in record.message
+
+
+def test_the_certificate_that_expires_first_is_exported_while_its_client_is_connected(
+    secured: Secured, hosting: Hosting, wait_for: Callable[..., Any]
+) -> None:
+    def read_days_left() -> int | None:
+        metric = "raftstorage_node_client_certificate_expiry_timestamp_seconds"
+        end = secured.nodes.nodes[1].metrics.registry.get_sample_value(metric, {"client": "expiring"})
+        return None if end is None else round((end - time.time()) / 86_400)
+
+    issue = partial(secured.authority.issue, name="expiring")
+    old, new = (
+        hosting.storage("shop", tls=issue(secured.directory / str(days), "writer/shop", ends=days))
+        for days in (3, 300)
+    )
+    assert read_days_left() == 3
+    old.close()
+    wait_for(lambda: read_days_left() == 300, "only the renewed certificate")
+    new.close()
+    wait_for(lambda: read_days_left() is None, "no certificate")
 
 
 def test_roles_combine_per_database(secured: Secured, hosting: Hosting) -> None:
