@@ -1,0 +1,234 @@
+"""Crosses the states in which commits are refused, or a job fails, with `status`, its exit code and the alerts.
+
+Each row puts real nodes into its state. Their metrics are held constant for some hours, and promtool evaluates the
+chart's rules on them. Stalled disks and networks are in tests/unit/node/diagnostics/test_progress.py.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from raftstorage.client.cluster import Call, admin
+from raftstorage.node.diagnostics import backups
+from raftstorage.node.node import Node
+from raftstorage.ops.cli import app
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+from typer.testing import CliRunner
+
+from tests.support.in_process import SECONDS
+from tests.support.ledger import run
+from tests.unit.helm.prometheus import promtool
+from tests.unit.helm.test_alerts import RULES
+from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.upkeep.helpers import upkeep
+
+#: These alerts depend on the machine that runs the test.
+MACHINE_ALERTS = "RaftStorage(DiskFills|DiskSlow|NodeHeldUp|ClockWrong|ClocksDisagree)"
+CHART = {"helm_release": "db/objects"}
+
+
+class Site(NamedTuple):
+    hosting: Hosting
+    directory: Path
+    monkeypatch: pytest.MonkeyPatch
+
+    def cluster(self, name: str = "") -> Any:
+        return self.hosting.storage(name).cluster
+
+
+def do_nothing(site: Site) -> None:
+    """The nodes' options alone cause the state."""
+
+
+def add_data(site: Site) -> None:
+    write(site.hosting.database(), answer=42)
+
+
+def back_up(site: Site, every: tuple[str, ...] = ("--expect-every", "1h")) -> str:
+    """Back up all databases, and return the subscriber's name."""
+    add_data(site)
+    run("backup", site.directory / "backup", "--from", site.hosting.addresses, "--all", *every)
+    return str(site.hosting.catalog.list().databases[0].copies[0].name)
+
+
+def stop_majority(site: Site) -> None:
+    nodes = site.hosting.nodes
+    leader = nodes.wait_for_leader()
+    for number in set(nodes.nodes) - {leader}:
+        nodes.stop(number)
+
+
+def fence(site: Site, name: str = "") -> None:
+    if name:
+        site.hosting.catalog.create([name])
+    admin.set_site_role(site.cluster(name), pb.Stand(stop=pb.Stop(takeover=os.urandom(16), site="other:7441")))
+
+
+def exceed_quota(site: Site) -> None:
+    site.hosting.catalog.create(["shop"])
+    write(site.hosting.database("shop"), data=os.urandom(2 << 20))
+    run("database", "quota", "shop=1KiB", "--addresses", site.hosting.addresses)
+
+
+def fail_nodes_backup(site: Site) -> None:
+    """Restart the node with a backup job whose directory cannot be created."""
+    add_data(site)
+    (site.directory / "file").touch()
+    jobs = upkeep(backup=str(site.directory / "file" / "backup"))
+    site.monkeypatch.setattr("tests.support.in_process.Node", partial(Node, upkeep=jobs))
+    site.hosting.nodes.stop(1)
+    site.hosting.nodes.start(1)
+
+
+def hold_writers(site: Site) -> None:
+    site.monkeypatch.setattr("raftstorage.node.transactions.write_hold.HOLD_LEASE_SECONDS", 10 * SECONDS)
+    site.cluster().call_leader(Call("hold_writers", pb.HoldWriters()))
+
+
+def begin_backup(site: Site) -> None:
+    add_data(site)
+    admin.subscribe(site.cluster(), "s3://backups", Z64, 3600)
+
+
+def add_unsaved_database(site: Site) -> None:
+    back_up(site)
+    site.hosting.catalog.create(["shop"])
+    write(site.hosting.database("shop"), answer=42)
+
+
+def stop_backup(site: Site) -> None:
+    back_up(site)
+    site.monkeypatch.setattr(backups, "GRACE_SECONDS", -86_400.0)  # as if a day had passed
+
+
+def lose_backup(site: Site) -> None:
+    name = back_up(site)
+    admin.report_missing(site.cluster(), name)
+
+
+def fail_test_restore(site: Site) -> None:
+    name = back_up(site)
+    admin.report_test_restore(site.cluster(), name, 1.0, "a segment is corrupt")
+
+
+def follow_nothing(site: Site) -> None:
+    admin.set_site_role(site.cluster(), pb.Stand(follow=pb.Follow(following=os.urandom(16), site="other:7441")))
+
+
+def pack(site: Site) -> None:
+    add_data(site)
+    run("pack", "--days", "0", "--addresses", site.hosting.addresses)
+
+
+class Row(NamedTuple):
+    """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix."""
+
+    options: dict[str, Any]
+    cause: Callable[[Site], object]
+    health: str
+    shown: str
+    alerts: str
+
+
+BACKUP, NO_BACKUP = {"separate_job": ["backup"]}, {"without_backup": True}
+TABLE = {
+    "no job": Row(NO_BACKUP, add_data, "healthy", "", ""),
+    "no backup is configured": Row({}, add_data, "healthy", "", "NoBackup"),
+    "the backup works": Row(BACKUP, back_up, "healthy", "", ""),
+    "no quorum": Row(
+        {"count": 3}, stop_majority, "unavailable", "no leader, so", "NoLeader MemberMissing NoSpareVoter"
+    ),
+    "awaits its restore": Row(
+        {"await_restore": True} | BACKUP, do_nothing, "unavailable", "without --await-restore", "AwaitsRestore"
+    ),
+    "awaits the chart's restore": Row(
+        {"await_restore": True} | CHART, do_nothing, "unavailable", "value restore.from", "AwaitsRestore"
+    ),
+    "disk full": Row({"disk_reserve_bytes": 1 << 62}, do_nothing, "unavailable", "lack of disk", "DiskFull"),
+    "fenced": Row({}, fence, "unavailable", "has fenced this site", "CommitsRefused"),
+    "a tenant is fenced": Row({}, lambda site: fence(site, "shop"), "degraded", "shop: commits", "CommitsRefused"),
+    "a tenant is over quota": Row(
+        NO_BACKUP | CHART,
+        exceed_quota,
+        "degraded",
+        "shop: commits are refused.*value quotas",
+        "CommitsRefused QuotaNearlyUsed",
+    ),
+    "in-place restore": Row({}, hold_writers, "unavailable", "in-place restore", "CommitsRefused"),
+    "separate backup never ran": Row(BACKUP, add_data, "degraded", "never saved.*raftstorage backup", "NoBackup"),
+    "chart's backup never ran": Row(
+        BACKUP | CHART, add_data, "degraded", "kubectl logs -n db .*=objects,.*component=backup", "NoBackup"
+    ),
+    "only a backup by hand": Row(BACKUP, lambda site: back_up(site, ()), "degraded", "never saved", ""),
+    "undeclared backup saves nothing": Row({}, begin_backup, "degraded", "not saved anything", "NoBackup"),
+    "backup omits a database": Row(BACKUP, add_unsaved_database, "degraded", "the database shop", "NoBackup"),
+    "nodes' backup fails": Row({}, fail_nodes_backup, "degraded", "backup job failed", "NoBackup UpkeepFails"),
+    "backup stopped": Row(BACKUP, stop_backup, "degraded", "minutes old", "CopyOverdue"),
+    "backup missing": Row({}, lose_backup, "degraded", "missing from its location", "CopyMissing NoBackup"),
+    "test restore failed": Row({}, fail_test_restore, "degraded", "could not be restored", "CopyNotRestored"),
+    "offloader never ran": Row(
+        {"separate_job": ["offload"]}, do_nothing, "degraded", "offload job has never", "JobNeverSucceeded"
+    ),
+    "replicator never ran": Row(
+        {"separate_job": ["follow"]}, do_nothing, "degraded", "follow job has never", "JobNeverSucceeded"
+    ),
+    "replicator is behind": Row({}, follow_nothing, "degraded", "not caught up", "SiteBehind"),
+    # Only Kubernetes' own metrics show that a CronJob fails.
+    "separate pack never ran": Row(
+        NO_BACKUP | {"separate_job": ["pack=0.001s"]}, add_data, "degraded", "pack job has not removed", ""
+    ),
+    "separate pack works": Row(NO_BACKUP | {"separate_job": ["pack=0.001s"]}, pack, "healthy", "", ""),
+}
+
+
+def check_alerts(hosting: Hosting, expected: str, file: Path) -> None:
+    used = set(re.findall(r"raftstorage_\w+", RULES.read_text()))
+    series = [
+        {"series": f"{each.name}{{{','.join(labels)}}}", "values": f"{min(each.value, 1e18):f}x40"}
+        for number, node in hosting.nodes.nodes.items()
+        for family in node.metrics.registry.collect()
+        for each in family.samples
+        if each.name in used and not math.isnan(each.value)
+        for labels in [[f'{key}="{value}"' for key, value in (each.labels | {"instance": number}).items()]]
+    ]
+    query = {
+        "expr": f'group by (alertname) (ALERTS{{alertstate="firing", alertname!~"{MACHINE_ALERTS}"}})',
+        "eval_time": "140m",
+        "exp_samples": [{"labels": f'{{alertname="RaftStorage{name}"}}', "value": 1} for name in expected.split()],
+    }
+    test = {"interval": "4m", "input_series": series, "promql_expr_test": [query]}
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "4m", "tests": [test]}))
+    promtool("test", "rules", file)
+
+
+@pytest.mark.parametrize("state", TABLE)
+def test_status_its_exit_code_and_the_alerts_agree(
+    state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
+) -> None:
+    row = TABLE[state]
+    with start_nodes(tmp_path, **{"count": 1} | row.options) as nodes, Hosting(nodes) as hosting:
+        row.cause(Site(hosting, tmp_path, monkeypatch))
+        command = ["status", "--addresses", nodes.addresses, "--timeout", str(SECONDS)]
+
+        def is_reported() -> bool:
+            found = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
+            findings = "\n".join(f"{each['text']}: {each['advice']}" for each in found["findings"])
+            print(found["health"], findings)  # shown if the test fails
+            return found["health"] == row.health and bool(re.search(row.shown or r"\A\Z", findings))
+
+        wait_for(is_reported, f"status to say {row.health}")
+        plain, strict = (CliRunner().invoke(app, [*command, *more]) for more in ([], ["--strict"]))
+        assert plain.stdout.startswith(row.health)
+        assert (plain.exit_code, strict.exit_code) == (row.health == "unavailable", row.health != "healthy")
+        check_alerts(hosting, row.alerts, tmp_path / "alerts.json")
+        if row.health == "healthy":
+            write(hosting.database(), can_commit=True)
