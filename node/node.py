@@ -65,7 +65,7 @@ from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
-from raftstorage.node.upkeep.facts import estimate_restore_bytes
+from raftstorage.node.upkeep.facts import estimate_restore_bytes, list_unpacked
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.supervisor import Supervisor
@@ -73,6 +73,7 @@ from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.admin_pb2 import ConnectionProblem, Installation
+from raftstorage.proto.settings.upkeep import PACK, parse_separate_jobs
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.util.tracing import get_tracer
@@ -540,11 +541,18 @@ class Node:
             clock=self._clock.report,
             starts=lambda: self._peers.handshaker.starts or pb.Starts(),
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
-            installation=self._describe_installation,
+            installation=self._report_installation,
         )
 
     def _describe_installation(self) -> Installation:
         return describe_installation(self.options, self.driver.databases, follows=bool(self._upkeep.follow))
+
+    def _report_installation(self) -> Installation:
+        """Like `_describe_installation`, but also reads the databases' history, so it needs the event loop."""
+        installation = self._describe_installation()
+        if age := parse_separate_jobs(self.options.separate_job).get(PACK):
+            installation.unpacked.extend(list_unpacked(self.driver.databases, self._clock.now(), 0, age))
+        return installation
 
     def _problems(self) -> list[str]:
         """Return this node's current problems for `raftstorage status`, one line each, with advice."""

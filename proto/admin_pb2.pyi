@@ -135,18 +135,20 @@ class StatusReply(_message.Message):
     def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., awaits_restore: _Optional[bool] = ..., installation: _Optional[_Union[Installation, _Mapping]] = ..., selected: _Optional[_Union[DatabaseStatus, _Mapping]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
 
 class Installation(_message.Message):
-    __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved")
+    __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved", "unpacked")
     HELM_RELEASE_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_BACKUP_FIELD_NUMBER: _ClassVar[int]
     SEPARATE_JOBS_FIELD_NUMBER: _ClassVar[int]
     NEVER_SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     UNSAVED_FIELD_NUMBER: _ClassVar[int]
+    UNPACKED_FIELD_NUMBER: _ClassVar[int]
     helm_release: str
     without_backup: bool
     separate_jobs: _containers.RepeatedScalarFieldContainer[str]
     never_succeeded: _containers.RepeatedScalarFieldContainer[str]
     unsaved: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ...) -> None: ...
+    unpacked: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ..., unpacked: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class UpkeepStatus(_message.Message):
     __slots__ = ("settings", "state", "unpacked")

@@ -15,7 +15,7 @@ from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid
 from raftstorage.proto.util.text import format_size
 
-from .backups import is_subscriber_overdue
+from .backups import has_state, is_subscriber_overdue
 from .finding import Finding
 from .installation import Adviser
 from .refusals import MAX_QUOTA_SHARE, find_refusal, list_databases
@@ -39,7 +39,7 @@ def check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         option = "" if is_default_name(name) else f" --database {location}"
         for finding in (
             *check_refusal(database, location, adviser, is_any_writable=is_any_writable),
-            *check_subscribers(database.copies, cluster_time(reply), option),
+            *check_subscribers(database, cluster_time(reply), option),
             *check_site(database, cluster_time(reply), location, option, replicator_advice),
             *check_filling(database, option),
         ):
@@ -132,9 +132,9 @@ def check_site(
         )
 
 
-def check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) -> Iterator[Finding]:
+def check_subscribers(database: pb.DatabaseStatus, now: float, option: str) -> Iterator[Finding]:
     """Report subscribers, such as backups, that are missing, outdated, incomplete, or failed a test restore."""
-    for each in subscribers:
+    for each in database.copies:
         is_named = bool(each.name.removeprefix(SITE_SUBSCRIBER_PREFIX))
         name = f"the subscriber {each.name!r}" if is_named else "a subscriber"
         word = (shlex.quote(each.name) if is_named else "SUBSCRIBER") + option
@@ -150,6 +150,8 @@ def check_subscribers(subscribers: Sequence[pb.Copy], now: float, option: str) -
                 f"{name} is {old} old",
                 f"find out why it is not being updated. If it is no longer needed: raftstorage unsubscribe {word}",
             )
+        elif each.deadline and not has_state(each, database.last_tid):  # it has a deadline, so it is a job
+            yield Finding(f"{name} has not saved anything yet", "wait for its first run, or read its log")
         if each.problem:
             yield Finding(
                 f"{name} could not be restored ({each.problem})",

@@ -193,7 +193,9 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
     if sum(_count_connected_voters(reply) >= needed for reply in replies) >= needed:
         return "enough voters are connected to elect a leader within seconds. If they do not, check their logs"
     action = "start the voters that are down, and check the network between the others"
-    if len(_find_moved_nodes(answered)) >= needed:
+    if (adviser := Adviser.from_statuses(statuses)).helm_release:  # pods restart, and keep their names
+        action = f"check the network between them, and their pods ({adviser.list_pods()})"
+    elif len(_find_moved_nodes(answered)) >= needed:
         action = f"if their addresses have changed, restart all nodes except {first} with --join {first}"
     elif sum(reply.role != "learner" for reply in replies) >= voters:
         action = "check the network between them"
@@ -428,6 +430,7 @@ def _check_certificates(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         ):
             date = time.strftime("%Y-%m-%d %H:%M", time.gmtime(found.end))
             ending.setdefault((found.authority, date, left > 0), []).append(reply.node_id)
+    page = Adviser.from_statuses(statuses).choose("security.md, Rotate certificates", chart="kubernetes-tls.md")
     for (authority, date, lasts), nodes in ending.items():
         one = len(nodes) == 1
         whose = "its certificate" if one else "their certificates"
@@ -435,8 +438,7 @@ def _check_certificates(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding(
             f"node{'' if one else 's'} {', '.join(map(str, sorted(nodes)))}: "
             f"{'the CA of ' if authority else ''}{whose} {ends} on {date} UTC",
-            f"{'replace the CA' if authority else 'renew it' if one else 'renew them'} "
-            "(docs/operations/security.md, Rotate certificates)",
+            f"{'replace the CA' if authority else 'renew it' if one else 'renew them'} (docs/operations/{page})",
         )
 
 

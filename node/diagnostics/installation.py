@@ -12,7 +12,7 @@ from .status import NodeStatus, find_current_reply, list_replies
 #: The chart's component of each job whose pods have another name.
 _COMPONENTS = {OFFLOAD: "offloader", FOLLOW: "follower"}
 #: The command of each job that has another name.
-_COMMANDS = {OFFLOAD: "blobs offload", "backup-try": "backup try", "restore": "restore --initial"}
+_COMMANDS = {OFFLOAD: "blobs offload", "restore": "restore --initial"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +42,10 @@ class Adviser:
         )
 
     def start_node(self) -> str:
-        return self.choose(
-            "start it, or check its log", chart=f"check its pod (kubectl get pods {self._selector})"
-        )
+        return self.choose("start it, or check its log", chart=f"check its pod ({self.list_pods()})")
+
+    def list_pods(self) -> str:
+        return f"kubectl get pods {self._selector}"
 
     @property
     def _selector(self) -> str:

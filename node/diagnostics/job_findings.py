@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
-from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, IDLE_STATE, OFFLOAD
+from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, IDLE_STATE, OFFLOAD, PACK
 
 from .finding import Finding
 from .installation import Adviser
@@ -19,6 +19,7 @@ MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400
 def check_jobs(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report each job that does not do its work."""
     yield from _check_first_success(statuses)
+    yield from _check_separate_pack(statuses)
     yield from _check_offloader(statuses)
     yield from _check_upkeep(statuses)
 
@@ -38,6 +39,17 @@ def _check_first_success(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         elif job not in installation.separate_jobs:
             advice = "check the leader's log, and the network between the sites"
         yield Finding(text, advice)
+
+
+def _check_separate_pack(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report history that a pack job outside the nodes should have removed by now."""
+    source = find_current_reply(statuses)
+    if source.installation.unpacked and not source.awaits_restore:
+        yield Finding(
+            f"the pack job has not removed the old history of {format_names(source.installation.unpacked)}",
+            "if that history is new to this cluster, or the pack waits for a subscriber, wait for the next run. "
+            f"Otherwise {Adviser.from_statuses(statuses).check_job_log(PACK)}",
+        )
 
 
 def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:

@@ -33,21 +33,19 @@ ERROR_REPORT = "error"
 MAX_REPORT_CHARS = 500
 
 
-#: The jobs that `--separate-job` accepts. A continuous job shows its progress in the database.
-CONTINUOUS_JOBS, PERIODIC_JOBS = (BACKUP, OFFLOAD, FOLLOW), (PACK, VERIFY, BACKUP_TRY)
+#: The jobs that show their progress in the database.
+CONTINUOUS_JOBS = (BACKUP, OFFLOAD, FOLLOW)
 
 
 def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:
-    """Return the interval in seconds of each job in `--separate-job`, or 0 if it has none. Raises ValueError."""
+    """Return the jobs in `--separate-job`: `pack` with its age in seconds, others with 0. Raises ValueError."""
     jobs = {}
     for value in values:
-        name, has_interval, interval = value.partition("=")
-        if name not in (PERIODIC_JOBS if has_interval else CONTINUOUS_JOBS):
+        name, has_age, age = value.partition("=")
+        jobs[name] = parse_duration(age, "d") if has_age else 0.0
+        if not (name == PACK and jobs[name] if has_age else name in CONTINUOUS_JOBS):
             raise ValueError(
-                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or one of "
-                f"{', '.join(PERIODIC_JOBS)} with the longest time between its runs, as in verify=7d"
+                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or pack with the "
+                "age by which it has removed history, as in pack=9d"
             )
-        jobs[name] = parse_duration(interval, "d") if has_interval else 0.0
-        if has_interval and not jobs[name]:
-            raise ValueError(f"the interval in {value!r} is 0: give the longest time between two runs")
     return jobs

@@ -48,7 +48,9 @@ spec:
 {{- if dig "url" "" (.Values.blobStore | default dict) }}{{ $jobs = append $jobs "offload" }}{{ end }}
 {{- if dig "site" "" (.Values.follow | default dict) }}{{ $jobs = append $jobs "follow" }}{{ end }}
 {{- if dig "days" "" (.Values.pack | default dict) }}
-{{- $jobs = append $jobs (printf "pack=%ss" (include "raftstorage.longestPause" (.Values.pack.schedule | default "0 3 * * *"))) }}
+{{- /* History may outlive `pack.days` until the next run, which may take a day. */}}
+{{- $pause := include "raftstorage.longestPause" (.Values.pack.schedule | default "0 3 * * *") }}
+{{- $jobs = append $jobs (printf "pack=%ds" (add (mul (add1 (int .Values.pack.days)) 86400) (int $pause))) }}
 {{- end }}
 {{- join "," $jobs }}
 {{- end }}
