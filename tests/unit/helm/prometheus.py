@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import subprocess
 
-from tests.support.downloads import download_tool
+from tests.support.downloads import ROOT, download_tool
+
+RULES = ROOT / "helm" / "raftstorage" / "files" / "alerts.yaml"
 
 
 def promtool(*arguments: object) -> None:

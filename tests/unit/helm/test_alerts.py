@@ -11,9 +11,8 @@ from raftstorage.node.monitoring.database_metrics import DatabaseCollector, Data
 from raftstorage.proto.storage_pb2 import PackState, Subscription, Trial
 
 from tests.support.downloads import ROOT
-from tests.unit.helm.prometheus import promtool
+from tests.unit.helm.prometheus import RULES, promtool
 
-RULES = ROOT / "helm" / "raftstorage" / "files" / "alerts.yaml"
 PAGE = ROOT / "docs" / "operations" / "alerts.md"
 HERE = Path(__file__).parent
 

@@ -26,8 +26,7 @@ from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS
 from tests.support.ledger import run
-from tests.unit.helm.prometheus import promtool
-from tests.unit.helm.test_alerts import RULES
+from tests.unit.helm.prometheus import RULES, promtool
 from tests.unit.node.databases import Hosting, start_nodes, write
 from tests.unit.node.upkeep.helpers import upkeep
 
