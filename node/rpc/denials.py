@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("raftstorage.node.rpc.auth")  # operators filter denials by this name
 
 #: Each line is logged once in this time.
 DENIAL_LOG_INTERVAL_SECONDS = 60.0

@@ -120,7 +120,7 @@ def test_a_denied_caller_is_told_so_and_is_logged_once(
             done = CliRunner().invoke(app, [*path.split(), "--database", location, "--tls", str(tls)])
             assert done.exit_code and "denied" in done.output, done.output
             assert not re.search("unavailable|respond|no answer|use --tls", done.output), done.output
-    (record,) = [each for each in caplog.records if each.name.endswith(".denials")]
+    (record,) = [each for each in caplog.records if each.getMessage().startswith("refused ")]
     assert vars(record)["by"] == name and "role" in record.message
 
 

@@ -157,7 +157,7 @@ def test_a_refused_client_gets_the_reason(secured: SecuredCluster, caplog: pytes
         with pytest.raises(AccessDenied, match=message) as refused:
             secured.open(tls, **more)
         assert isinstance(refused.value, StorageError)
-    nodes = [each.getMessage() for each in caplog.records if each.name == "raftstorage.node.rpc.denials"]
+    nodes = [each.getMessage() for each in caplog.records if each.name == "raftstorage.node.rpc.auth"]
     for message in (
         "requires the role reader, but nobody",
         "token is unknown",
