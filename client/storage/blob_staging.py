@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -130,14 +131,18 @@ def blob_opener(storage: Any) -> OpenBlob | None:
 
     The storage's declared interfaces are ignored, because a wrapper may omit them.
     """
-    opener: OpenBlob | None = getattr(storage, "openCommittedBlobFile", None)
-    if opener is None:
-        load = getattr(storage, "loadBlob", None)
-        if load is None:
-            return None
+    open_file, load = getattr(storage, "openCommittedBlobFile", None), getattr(storage, "loadBlob", None)
+    if open_file is None and load is None:
+        return None
 
-        def opener(oid: bytes, tid: bytes) -> Any:
-            return Path(load(oid, tid)).open("rb")
+    def opener(oid: bytes, tid: bytes) -> Any:
+        try:
+            return Path(storage.loadBlob(oid, tid)).open("rb") if open_file is None else open_file(oid, tid)
+        except AssertionError as error:
+            # RelStorage's PostgreSQL adapter reports a missing blob with a bare assertion.
+            if error.args or "relstorage.adapters.postgresql" not in sys.modules:
+                raise
+            raise POSException.POSKeyError(oid, tid) from error
 
     try:
         # Try to open a blob, because a storage has the blob methods even if it has no blob directory.
