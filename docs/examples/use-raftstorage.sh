@@ -16,11 +16,17 @@ edit etc/zope.conf "$storage" '/<zodb_db main>/,/<\/zodb_db>/{
 /<blobstorage>/,/<\/blobstorage>/d
 /<filestorage>/,/<\/filestorage>/d
 /<zeoclient>/,/<\/zeoclient>/d
+/<clientstorage>/,/<\/clientstorage>/d
 /<relstorage>/,/<\/relstorage>/d
 /<zodb_db main>/a\
 %define BLOBCACHE '"$PWD"'/var/blobcache\
 '"$storage"'
 }'
+
+if sed -n '/<zodb_db main>/,/<\/zodb_db>/p' etc/zope.conf | grep -v zodb_db | grep '^[[:space:]]*<' >&2; then
+    echo "the section above remains in $PWD/etc/zope.conf: remove it, or move the %include line into it if it is a wrapper" >&2
+    exit 1
+fi
 
 edit etc/zope.ini "$filter" "s/^\( *\)zope\$/\1$filter\\
 &/"

@@ -18,6 +18,7 @@ STORAGES = {
     "filestorage": FILESTORAGE,
     "blobstorage": f"<blobstorage>\n blob-dir blobs\n{FILESTORAGE}\n</blobstorage>",
     "zeo": "<zeoclient>\n server zeo:8100\n</zeoclient>",
+    "clientstorage": "%import ZEO\n<clientstorage>\n server zeo:8100\n</clientstorage>",
     "relstorage": "%import relstorage\n<relstorage>\n<postgresql>\n dsn x\n</postgresql>\n</relstorage>",
 }
 MOUNT = f"<zodb_db other>\n mount-point /other\n{FILESTORAGE}\n</zodb_db>"
@@ -63,6 +64,12 @@ def test_the_script_fails_on_an_unknown_layout(tmp_path: Path, layout: dict[str,
     generate(tmp_path, FILESTORAGE, **layout)
     done = run_script(tmp_path)
     assert (done.returncode, "add it by hand" in done.stderr) == (1, True)
+
+
+def test_the_script_fails_if_a_wrapper_remains(tmp_path: Path) -> None:
+    generate(tmp_path, f"<zlibstorage>\n{FILESTORAGE}\n</zlibstorage>")
+    done = run_script(tmp_path)
+    assert (done.returncode, "<zlibstorage>" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(("ours", "expected"), [({}, "zeo dsn\n"), ({"RAFTSTORAGE_URI": "a:1"}, "\n")])

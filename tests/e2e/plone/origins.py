@@ -44,7 +44,10 @@ class Zeo(Origin):
 
     def start(self) -> None:
         address = self.enter_context(zeo_server(self.directory.parent))
-        self.section = f"<zeoclient>\nserver {address}\nserver-sync on\nblob-dir {{var}}/zeo-blobs\n</zeoclient>"
+        self.section = (
+            f"%import ZEO\n<clientstorage>\nserver {address}\nserver-sync on\n"
+            "blob-dir {var}/zeo-blobs\n</clientstorage>"
+        )
 
     def stop(self) -> None:
         self.close()
