@@ -189,6 +189,7 @@ def load_csv(
             records.append((f"row {number}", record))
     value_types = {name: loader.value_type(name) for name in names.values()}
     notations = _find_notations(records, value_types, Notation(decimal, date_format=date_format))
+    is_translated = bool(getattr(file, "newlines", None)) and "\r" not in text  # by `open` in text mode
 
     def matches_dump(name: str, cell: str | None, value: Any, cls: type) -> bool:
         if value is UNKNOWN:
@@ -196,6 +197,7 @@ def load_csv(
         hint = attribute_types(cls).get(name)
         for point in ".," if _has_decimal_separator(value) else ".":
             text = _format_cell(value, hint, point, escape_text=escape_text)
+            text = re.sub(r"\r\n?", "\n", text) if is_translated else text
             is_ambiguous = _has_decimal_separator(value) and is_ambiguous_number(text)
             if is_ambiguous and cell == _add_leading_zero(text):
                 return True

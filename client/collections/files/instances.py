@@ -12,11 +12,18 @@ from typing import Any, get_origin
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client.objects.records.index_state import entries_of
 
 from ..attributes import is_slot
 from ..introspection import read_annotations
 from .containers import copy_with_contents
-from .schema import constructor_parameters, required_attributes
+from .schema import (
+    assigned_attributes,
+    attribute_types,
+    constructor_parameters,
+    required_attributes,
+    split_optional,
+)
 
 _MISSING = object()
 
@@ -24,8 +31,8 @@ _MISSING = object()
 Formatter = Callable[[Any], str | None]
 
 
-def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
-    """Create an object with these values.
+def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = frozenset()) -> Any:
+    """Create an object with these values. `typed` names the attributes whose types the caller has declared.
 
     The constructor runs if the values include all of its required arguments, so that it can validate them and set
     defaults. A dump contains stored values, so they replace the attributes of the same name that the constructor
@@ -33,8 +40,14 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
     """
     parameters = constructor_parameters(cls)
     missing = [name for name in required_attributes(cls) if name not in values]
-    if missing and (dataclasses.is_dataclass(cls) or values.keys() <= parameters.keys()):
-        raise ValueError(f"{cls.__name__} requires {', '.join(map(repr, missing))}")
+    absent = missing
+    if missing and not dataclasses.is_dataclass(cls) and not values.keys() <= parameters.keys():  # a dump
+        absent = sorted(name for name in assigned_attributes(cls) if name not in values and not hasattr(cls, name))
+        absent = absent if assigned_attributes(cls) else missing
+    if absent:
+        raise ValueError(
+            f"{cls.__name__} requires {', '.join(map(repr, absent))}. Add the column, or remove the row"
+        )
     arguments = {} if missing else {name: _copy_containers(values[name]) for name in parameters if name in values}
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         factory: Any = get_origin(field.default_factory) or field.default_factory
@@ -50,12 +63,14 @@ def create_instance(cls: Any, values: Mapping[str, Any]) -> Any:
         held = state[name] if name in state else getattr(made, name, _MISSING) if is_slot(cls, name) else _MISSING
         if name in arguments and (held is _MISSING or held is value or held == value):
             continue
+        conformed = _conform(value, held)
+        _require_same_type(cls, name, held, conformed, typed)
         descriptor: Any = getattr(cls, name, None)
         if name in state or (hasattr(made, "__dict__") and not hasattr(descriptor, "__set__")):
-            state[name] = _conform(value, held)
+            state[name] = conformed
             continue
         try:
-            descriptor.__set__(made, _conform(value, held))  # a property, or a slot of a possibly frozen class
+            descriptor.__set__(made, conformed)  # a property, or a slot of a possibly frozen class
         except AttributeError as error:
             raise _read_only_error(cls, name) from error
     return made
@@ -80,20 +95,22 @@ def _list_embedded_fields(values: Iterable[Any], *owners: int) -> Iterator[tuple
             yield from _list_embedded_fields(value.values() if isinstance(value, Mapping) else value, *owners)
 
 
-def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter) -> None:
+def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter, typed: Set[str]) -> None:
     """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot.
 
     A dump omits time zones, identities and undeclared types. Whatever it would write the same is therefore kept.
     """
     cls: type = type(obj)
     held = getattr(obj, name, _MISSING)
-    if held is _MISSING and name in constructor_parameters(cls) and not _is_declared(cls, name):
+    is_declared = _is_annotated(cls, name) or (hasattr(cls, name) and not dataclasses.is_dataclass(cls))
+    if held is _MISSING and name in constructor_parameters(cls) and not is_declared:
         raise ValueError(
             f"cannot set {name!r} on an existing {cls.__name__}: it is an argument of the constructor, but not an "
             "attribute. Skip the column, or annotate the attribute in the class. If the value refers to a later "
             "row, put that row first"
         )
     if (conformed := _conform(value, held, format_value)) is not held:
+        _require_same_type(cls, name, held, conformed, typed)
         try:
             setattr(obj, name, conformed)
         except AttributeError as error:
@@ -105,11 +122,24 @@ def has_value(held: Any, value: Any, format_value: Formatter) -> bool:
     return held is value or held == value or _conform(value, held, format_value) is held
 
 
-def _is_declared(cls: type, name: str) -> bool:
-    """Return whether the class has a descriptor or an annotation for an attribute."""
+def _require_same_type(cls: type, name: str, held: Any, value: Any, typed: Set[str]) -> None:
+    """Raise ValueError unless a declaration, the constructor or the current value vouches for a value's type."""
+    is_empty = held is None or held is _MISSING
+    if type(held) is type(value) or name in typed or assigned_attributes(cls).get(name, is_empty):
+        return
+    if value is None and (is_empty or type(held) is split_optional(attribute_types(cls).get(name))[0]):
+        return
+    if not isinstance(getattr(cls, name, None), property) and not _is_annotated(cls, name):
+        raise ValueError(
+            f"cannot store a {type(value).__name__} in {name!r}: {cls.__name__}() may convert that argument to "
+            "another type. Annotate the attribute in the class, pass its type in types=, or skip the column"
+        )
+
+
+def _is_annotated(cls: type, name: str) -> bool:
     if dataclasses.is_dataclass(cls):  # An `InitVar` has an annotation, but is only an argument.
         return any(field.name == name for field in dataclasses.fields(cls))
-    return hasattr(cls, name) or any(name in read_annotations(each) for each in cls.__mro__)
+    return any(name in read_annotations(each) for each in cls.__mro__)
 
 
 def _read_only_error(cls: type, name: str) -> ValueError:
@@ -165,6 +195,8 @@ def _conform_fields(value: Any, held: Any, format_value: Formatter) -> Any:
     """Return a new dataclass instance like `held` if `value` is an edit of its fields, and otherwise `value`."""
     if not dataclasses.is_dataclass(held):
         return value
+    if isinstance(held, Persistent) and entries_of(held):
+        raise ValueError(f"cannot edit a {type(held).__name__} in a cell: it is in a collection. Skip the column")
     old, new = (json.loads(format_value(each) or "null") for each in (held, value))
     if not (isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys()):
         return value

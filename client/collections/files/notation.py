@@ -100,9 +100,10 @@ def parse_number(text: str, notation: Notation, *, is_integer: bool) -> Decimal:
     if is_integer:
         if "e" in text.lower():
             raise ValueError("a spreadsheet has shortened it, so digits may be lost. Format the column as text")
-        if not (found := [number for number in found if number == number.to_integral_value()]):
+        if not (integers := [number for number in found if number == number.to_integral_value()]):
             raise ValueError("it is not an integer")
-    if notation.is_decimal_assumed:
+        found = found if "." in text else integers  # 2.500 may be a mistaken 2.5
+    if notation.is_decimal_assumed and not (is_integer and points == "." and "." not in text):  # 1,000 and 19.99
         parse_number(text, Notation(), is_integer=is_integer)  # raises if the other separator gives another number
     if len(set(found)) > 1:
         raise ValueError(f'it can mean {found[0]} or {found[1]}. Pass decimal="." or decimal=","')

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
 from functools import lru_cache
@@ -70,6 +71,38 @@ def required_attributes(cls: Any) -> list[str]:
     return [
         name for name, parameter in constructor_parameters(cls).items() if parameter.default is parameter.empty
     ]
+
+
+@lru_cache(100)
+def assigned_attributes(cls: Any) -> dict[str, bool]:
+    """Return the attributes that the constructors assign, and whether each gets the argument of its name as is."""
+    found: dict[str, bool] = {}
+    for code in {each.__init__.__code__ for each in cls.__mro__ if inspect.isfunction(each.__init__)}:
+        stack: list[Any] = []  # the name of the variable that each value comes from, or None
+        steps = list(dis.get_instructions(code))
+        changed = {name for step in steps if "STORE_FAST" in step.opname for name in step.argrepr.split(", ")[:1]}
+        for step in steps:
+            stack[:0], count = [None] * (8 - len(stack)), step.arg or 0
+            stack[-1] = None if step.is_jump_target else stack[-1]
+            if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
+                stack += step.argrepr.split(", ")
+            elif step.opname == "STORE_ATTR":
+                owner, value, name = stack.pop(), stack.pop(), step.argval
+                if owner in code.co_varnames[:1] and not name.startswith("_v_"):
+                    found[name] = found.get(name, True) and value == name and name not in changed
+            elif step.opname == "SWAP":
+                stack[-1], stack[-count] = stack[-count], stack[-1]
+            elif step.opname == "BUILD_TUPLE":
+                stack[len(stack) - count :] = [stack[len(stack) - count :]]
+            elif step.opname == "UNPACK_SEQUENCE":
+                stack += items[::-1] if isinstance(items := stack.pop(), list) else [None] * count
+            elif (effect := dis.stack_effect(step.opcode, step.arg, jump=False)) > 0:
+                stack += [None] * effect
+            elif "POP" in step.opname or step.opname == "JUMP_FORWARD":  # the other branch has its own result
+                stack.pop()
+            else:  # any other result is computed
+                stack[effect - 1 :] = [None]
+    return found
 
 
 def split_optional(hint: Any) -> tuple[Any, bool]:

@@ -94,7 +94,7 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else str(value)
     if isinstance(value, Decimal):
-        return Formatted(value) if value.is_finite() else str(value)
+        return Formatted(value) if value.is_finite() else str(value).replace("NaN", "nan")
     if isinstance(value, UUID):
         return str(value)
     if isinstance(value, date | time):
@@ -128,7 +128,7 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
 
 
 def _key_attributes(obj: Any, target: Collection[Any] | None) -> tuple[str, ...]:
-    if target is not None and obj in target:
+    if target is not None and target._has_member(obj):
         return target.key_attributes
     keys = set()
     for number in entries_of(obj) if obj._p_jar is not None else ():
@@ -207,6 +207,8 @@ def make_parser(hint: Any, notation: Notation, resolve: Mapping[type, Parser], d
     accepts_empty = cls in (str, bytes, Any, object) or any(to_json(each, None) == "" for each in choices)
 
     def parse_or_none(value: Any) -> Any:
+        if (cls is Decimal or (cls is float and is_optional)) and str(value).strip() in ("NaN", "NAN"):
+            raise ValueError("it can mean a missing value. Leave it empty, or write nan for not-a-number")
         if value is not None and (value != "" or accepts_empty):
             return parse(value)
         if value == "" and parse in resolve.values():  # A member may have the empty string as its key.
