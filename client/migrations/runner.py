@@ -36,6 +36,7 @@ from transaction.interfaces import TransientError
 
 from ..objects import Connection, Database
 from ..objects.change_feed import ChangesLost
+from ..objects.records.field_defaults import store_varying_defaults
 from ..zodb import Broken, POSException
 from .scan import ClassFilter, iter_records, make_name_filter
 from .state import (
@@ -486,7 +487,7 @@ class _StepRunner:
         Raises StepFailed if the function raises anything but a TransientError.
         """
         obj: Any = connection
-        rebuilds: list[int] = []
+        rebuilds, start = list[int](), len(connection.registered)
         connection.indexing.deferred_rebuilds = rebuilds
         try:
             if oid is not None:  # build the object from `record`: `connection.get` would load the record again
@@ -495,6 +496,7 @@ class _StepRunner:
                     obj = connection.reader.add_to_cache(oid, connection.reader.make_ghost(record))
             if self._step.function is not None:
                 self._step.function(obj)
+            store_varying_defaults([*connection.registered[start:], *([] if oid is None else [obj])])
         except TransientError:
             raise
         except Exception as error:

@@ -8,21 +8,31 @@ restores the value in place, as it does for a stored object.
 
 from __future__ import annotations
 
+import builtins
+import dis
 import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
-from functools import lru_cache
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, EnumType
+from functools import lru_cache, partial
+from inspect import getattr_static
 from io import BytesIO
-from typing import Any, NamedTuple, NoReturn
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple, NoReturn, get_origin
 from weakref import WeakValueDictionary
 
 from persistent import Persistent
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.pickles import Pickler
 
-#: A factory varies if this number of calls have different results, or if it names a clock, which changes slowly.
-FACTORY_SAMPLES, CLOCK_NAMES = 20, frozenset({"now", "utcnow", "today", "localtime", "gmtime", "strftime"})
+#: The immutable types, and the classes whose instances depend only on their arguments.
+_VALUE_TYPES = (type(None), bool, int, float, str, bytes, frozenset, Decimal, date, datetime, time, timedelta)
+_CONSTANT_CLASSES = (*_VALUE_TYPES, list, tuple, set, dict, bytearray, range, object, Persistent)
+_CONSTRUCTION_METHODS = ("__new__", "__init__", "__post_init__", "__setattr__")
+_CONTAINER_PACKAGES = ("BTrees", "collections", "persistent")
 #: In pure Python, an object without an oid does not report its changes to its jar.
 _IS_PURE_PYTHON = hasattr(Persistent, "_Persistent__jar")
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
@@ -40,6 +50,14 @@ def add_missing_defaults(obj: Persistent, state: Any) -> Any:
         return state
     missing = [name for name in factories if name not in state and _is_constant(cls, name)]
     return {name: _get_default(obj, name, factories[name]) for name in missing} | state
+
+
+def store_varying_defaults(objects: list[Any]) -> None:
+    """Give the changed objects the defaults that a load does not supply. Only a migration step may do this."""
+    for obj in objects:
+        for name, make in _default_factories(obj.__class__).items() if obj._p_changed else ():
+            if isinstance(getattr_static(obj, name, None), _MissingField):
+                setattr(obj, name, make())
 
 
 def release_defaults(obj: Any) -> None:
@@ -60,17 +78,62 @@ def _default_factories(cls: type) -> dict[str, Callable[[], Any]]:
 def _is_constant(cls: type, name: str) -> bool:
     """Return whether a field's default is constant and its changes are seen. If not, reading it will raise."""
     make = _default_factories(cls)[name]
-    names = {getattr(make, "__name__", ""), *getattr(getattr(make, "__code__", None), "co_names", ())}
-    first, parts = _inspect(make())
-    if parts and _IS_PURE_PYTHON:
+    if not _is_proven_constant(make):
+        reason = "may give it another value at each load"
+    elif _IS_PURE_PYTHON and _inspect(make())[1]:
         reason = "cannot be tracked without the C extension of `persistent`"
-    elif names.isdisjoint(CLOCK_NAMES) and all(_inspect(make())[0] == first for _ in range(FACTORY_SAMPLES)):
-        return True
     else:
-        reason = "would give it another value at each load"
+        return True
     if not hasattr(cls, name):
         setattr(cls, name, _MissingField(f"{cls.__name__}.{name}", reason))
     return False
+
+
+def _is_proven_constant(value: Any, *callers: Any) -> bool:
+    """Return whether a value is immutable, or is a factory whose code uses only such values and factories."""
+    value = get_origin(value) or value
+    if any(value is each for each in callers):
+        return False
+    if type(value) in _VALUE_TYPES or isinstance(value, Enum | EnumType):
+        return True
+    if isinstance(value, type):
+        if value in _CONSTANT_CLASSES or value.__module__.partition(".")[0] in _CONTAINER_PACKAGES:
+            return True
+        used = [*value.__bases__, *_default_factories(value).values()]
+        for name, each in vars(value).items():  # a dataclass generates methods that only assign its fields
+            is_generated = is_dataclass(value) and type(each) is FunctionType and "<" in each.__code__.co_filename
+            used.append(
+                each if name in _CONSTRUCTION_METHODS and not is_generated else getattr(each, "fset", None)
+            )
+    elif isinstance(value, partial):
+        used = [value.func, *value.args, *value.keywords.values()]
+    elif isinstance(value, FunctionType):
+        used = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
+        used += _list_inputs(value.__code__, vars(builtins) | value.__globals__)
+    else:
+        return False
+    return all(_is_proven_constant(each, value, *callers) for each in used)
+
+
+def _list_inputs(code: CodeType, names: dict[str, Any]) -> list[Any]:
+    """Return the classes and functions that a function names, and MISSING for anything else that it reads."""
+    found, previous = list[Any](), ""
+    for step in dis.get_instructions(code):
+        if step.argval in ("super", "__class__", "__init__"):  # the caller examines the base classes
+            continue
+        if isinstance(step.argval, CodeType):
+            found += _list_inputs(step.argval, names)
+        elif step.opname == "LOAD_GLOBAL":  # a variable may be assigned again, so its value proves nothing
+            named = names.get(step.argval)
+            found.append(named if callable(named) or isinstance(named, ModuleType) else MISSING)
+        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            is_static = previous == "LOAD_GLOBAL" and isinstance(found[-1], ModuleType | EnumType)
+            named = getattr(found.pop(), step.argval, MISSING) if is_static else MISSING
+            found.append(named if callable(named) or isinstance(named, Enum) else MISSING)
+        elif step.opname in ("LOAD_DEREF", "IMPORT_NAME", "LOAD_NAME", "LOAD_SUPER_ATTR"):
+            found.append(MISSING)
+        previous = step.opname
+    return found
 
 
 class _MissingField(NamedTuple):
@@ -82,7 +145,8 @@ class _MissingField(NamedTuple):
     def __get__(self, obj: object, cls: object = None) -> NoReturn:
         raise AttributeError(
             f"the object was stored without {self.name}, whose default_factory {self.reason}. "
-            "Set the attribute in a migration step"
+            f"Add a migration step: @steps.each(N, {self.name.partition('.')[0]}) on a function that sets "
+            "`obj._p_changed = True`, or that assigns the attribute"
         )
 
 

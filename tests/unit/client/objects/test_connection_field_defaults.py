@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+import decimal
 import os
 import subprocess
 import sys
+import time
+from collections import defaultdict
+from contextvars import ContextVar
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
+from decimal import Decimal
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 import pytest
+from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import ConflictError
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection
+from raftstorage.client.migrations import Steps, migrate
+from raftstorage.client.objects.records.field_defaults import add_missing_defaults
+
+from tests.unit.client.collections.invoices import Status
 
 
 @dataclass
@@ -184,6 +195,66 @@ def test_a_default_that_varies_needs_a_migration(monkeypatch, factory):
         garage._p_deactivate()
         assert garage.id == value
         assert cls().id is not None
+
+
+LIMIT = 5
+
+
+class Counter(Persistent):
+    def __init__(self):
+        super().__init__()
+        self.counts = {name: 0 for name in "ab"}  # noqa: C420
+
+
+class Stamped(Counter):
+    def __init__(self):
+        super().__init__()
+        self.at = time.time()
+
+
+@dataclass
+class Nested:
+    before: After = field(default_factory=lambda: After("a"))
+
+
+CONSTANT = [
+    list, PersistentList[str], OOBTree, Counter, Nested, partial(dict, a=1), lambda: [], lambda: {"a": [1]},  # noqa: PIE807
+    lambda: Decimal("0.00"), lambda: defaultdict(list), lambda: Status.OPEN, lambda: PersistentList(["a"]),
+    lambda: [[] for _ in range(3)], lambda: decimal.Decimal(1),
+]  # fmt: skip
+UNPROVEN = [
+    Stamped, time.time, ContextVar("user", default=1).get, partial(uuid4), lambda: int(time.time()), lambda: LIMIT,
+    lambda: [time.time() for _ in "a"], lambda: os.environ.get("USER"), lambda: date.today().year,
+    (lambda value: lambda: value)(1), lambda now=time.time: now(), lambda: __import__("time").time(),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("factory", CONSTANT + UNPROVEN)
+def test_only_code_that_proves_a_default_constant_supplies_it(factory):
+    cls = make_dataclass("Garage", [("value", Any, field(default_factory=factory))], bases=(Persistent,))
+    assert ("value" in add_missing_defaults(cls.__new__(cls), {})) == (factory in CONSTANT)
+
+
+@dataclass(eq=False)
+class Account(Persistent):
+    token: Any = field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("is_for_each", [False, True])
+def test_a_step_that_marks_an_object_stores_its_varying_default(is_for_each):
+    def store_token(target):
+        (target if is_for_each else target.root.account)._p_changed = True
+
+    steps = Steps()
+    (steps.each(1, Account) if is_for_each else steps.once(1))(store_token)
+    with open_database("memory:") as db:
+        db.run(lambda connection: setattr(connection.root, "account", Account.__new__(Account)))
+        db.run(lambda connection: connection.cache.minimize())
+        migrate(db, steps)
+        with db.transaction() as connection:
+            token = connection.root.account.token
+            connection.cache.minimize()
+            assert connection.root.account.token == token
 
 
 def test_pure_python_refuses_a_default_whose_changes_it_would_lose():
