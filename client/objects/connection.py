@@ -470,7 +470,7 @@ class Connection:
         if oid in self.indexing.verified:
             del self.indexing.verified[oid]
         if oid in self._unfinished.oids:
-            self._unfinished.loaded.append(oid)
+            self._unfinished.record_load(obj, data)
         if oid in self.read_set.pending_nodes:
             self.read_set.add(obj)
         if self.strict_checker is not None:

@@ -40,7 +40,8 @@ class UnfinishedObjects:
 
     def __init__(self, connection: Any) -> None:
         self.oids: set[bytes] = set()
-        self.loaded: list[bytes] = []  # the `oids` that may be loaded without being marked as changed
+        #: The `oids` that may be loaded without being marked as changed, with what `record_load` has kept of each.
+        self.loaded: dict[bytes, tuple[bytes, Any] | None] = {}
         self.allowance = 0  # the number of changes that do not count towards the next flush
         self.tracks_dicts = True  # false while objects change without the application, as in a deletion
         self._connection = connection
@@ -55,13 +56,21 @@ class UnfinishedObjects:
         if has_dict or obj._p_oid in self.oids or _find_plain_values(obj):
             self._stored_again += obj._p_oid in self.oids
             self.oids.add(obj._p_oid)
-            self.loaded.append(obj._p_oid)
+            self.loaded[obj._p_oid] = None
+
+    def record_load(self, obj: Any, record: bytes) -> None:
+        """Keep a reloaded object's plain values. A load cannot mark the object, so any code may unload it."""
+        if (kept := self.loaded.get(obj._p_oid)) and kept[0] == record:
+            obj.__setstate__(kept[1])
+        else:
+            self.loaded[obj._p_oid] = (record, obj.__getstate__()) if _find_plain_values(obj) else None
 
     def mark_changed(self) -> None:
-        """Mark the unfinished objects that are loaded as changed."""
-        while self.loaded:
-            if (obj := self._connection.cache.get(self.loaded.pop())) is not None and obj._p_changed is False:
+        """Mark the unfinished objects that are loaded, or whose plain values were kept, as changed."""
+        for oid, kept in list(self.loaded.items()):
+            if (obj := self._connection.cache.get(oid)) is not None and (kept or obj._p_changed is False):
                 obj._p_changed = True
+            self.loaded.pop(oid, None)
 
     def finish(self) -> None:
         """Forget the unfinished objects, at a commit or at the application's savepoint."""
@@ -92,7 +101,8 @@ class UnfinishedObjects:
         for obj in latest:
             if obj._p_changed is False:
                 obj._p_changed = True
-        cache, oids = self._connection.cache, self.loaded if len(self.loaded) > MAX_KEPT_OBJECTS else []
+        cache = self._connection.cache
+        oids = list(self.loaded) if _is_full(cache) and len(self.loaded) > MAX_KEPT_OBJECTS else []
         self._unloaded += oids[: cache.cache_size - len(self._unloaded)]
         for obj in map(cache.get, oids):
             if obj is not None and not _has_shared_value(obj):
@@ -102,8 +112,7 @@ class UnfinishedObjects:
         self.allowance = 2 * len(self._connection.registered) + min(2 * self._stored_again, cache.cache_size)
         self._stored_again = 0
         for oid, obj in cache.lru_items():
-            is_too_large = 0 < cache.cache_size_bytes < cache.total_estimated_size
-            if cache.cache_non_ghost_count <= cache.cache_size and not is_too_large:
+            if not _is_full(cache):
                 break
             if oid in self._kept or _find_plain_values(obj):
                 self._kept.add(oid)
@@ -115,6 +124,12 @@ class UnfinishedObjects:
         while self._unloaded:
             with suppress(Exception):
                 self._connection.get_loaded(self._unloaded.pop())
+
+
+def _is_full(cache: Any) -> Any:
+    return (
+        cache.cache_non_ghost_count > cache.cache_size or 0 < cache.cache_size_bytes < cache.total_estimated_size
+    )
 
 
 def _find_plain_values(obj: Any) -> list[Any]:

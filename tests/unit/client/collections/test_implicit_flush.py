@@ -175,3 +175,21 @@ def test_an_import_with_queries_keeps_few_objects_loaded(connection, monkeypatch
     connection.transaction_manager.commit()
     assert peak < 400
     assert all(thing.lines == [0] for thing in things)
+
+
+@pytest.mark.parametrize("cache_objects", [1, 10_000])
+@pytest.mark.parametrize("unload", ["minimize", "incrgc", "_p_deactivate"])
+def test_unloading_after_a_query_loses_no_change_of_a_new_object(monkeypatch, unload, cache_objects):
+    set_thresholds(monkeypatch, 1)
+    with open_database("memory:", cache_objects=cache_objects) as db, db.transaction() as connection:
+        things = connection.root.things = Collection(Thing, key="n")
+        added = [things.add(Thing(n=n, lines=[], _v_seen=True)) for n in range(30)]
+        things.find(n=0).count()
+        assert cache_objects == 1 or all(thing._v_seen for thing in added)
+        for line in ("a", "b"):
+            for thing in added:
+                thing.lines.append(line)
+                getattr(thing if unload == "_p_deactivate" else connection.cache, unload)()
+        connection.transaction_manager.commit()
+        connection.cache.minimize()
+        assert [thing.lines for thing in added] == [["a", "b"]] * 30
