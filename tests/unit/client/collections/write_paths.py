@@ -32,9 +32,10 @@ def add_three(root):
     for thing in [root.things.add(Thing(start + n)) for n in range(3)]:
         root.things.find(s=1).count()
         thing.lines.append("added")
+    root.things._p_jar.cache.minimize()
 
 
-#: The changes cover each kind of index. The table's rows and columns have this order.
+#: The changes cover each kind of index.
 CHANGES = {
     "key": lambda r: setattr(r.a, "n", 7),
     "unique": lambda r: setattr(r.a, "u", "U7"),
