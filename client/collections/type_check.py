@@ -86,7 +86,7 @@ def find_member_class(index_set: IndexSet) -> Any:
 
 
 def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True) -> dict[str, str]:
-    """Return the indexed attributes whose class default the members may lack, because it used to be None.
+    """Return the indexed attributes whose class default the members may lack, because it has changed.
 
     The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
     proves that no member lacks it.
@@ -96,7 +96,11 @@ def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True)
         classes += type.__subclasses__(each)
         for label, index in index_set.indexes.items():
             for position, name in enumerate(index.attributes):
-                if getattr(each, name, None) is None or index.defaults[position] is not None:
+                if (old := index.defaults[position]) is not None and each is cls and hasattr(cls, name):
+                    key = f"{name}={(default := default_of(cls, name))!r}"
+                    if default != old and key not in index_set.collection._stored_defaults:
+                        found[key] = name
+                if old is not None or getattr(each, name, None) is None:
                     continue
                 key = name if getattr(cls, name, None) is not None else f"{each.__qualname__}.{name}"
                 default = None if key in index_set.collection._stored_defaults else default_of(each, name)

@@ -126,7 +126,7 @@ def require_referents(
         restored = {*as_keys(new.get(name, ()))} - {*as_keys(old.get(name, ()))} if index.protects else ()
         for referred in (value for kind, value in restored if kind == OBJECT):
             lost = past(oid, referred) - load_entries(jar, referred).keys()
-            for collection in filter(None, map(jar.indexing.collection, lost)):
+            for collection in jar.indexing.find_collections(lost).values():
                 raise StillReferred(
                     f"object 0x{referred.hex()} has since been removed from {collection!r}, and member "
                     f"0x{oid.hex()} of {index_set.collection!r} would refer to it through .{name}. Add the "

@@ -512,7 +512,7 @@ def _plan_ranges(
 ) -> PlanNode:
     if check_types and name in scope.indexes and scope.indexes[name].kind != EACH:
         require_searchable_type(scope.index_set, name, [low[0] for low, _ in ranges])
-        if ranges and ranges[-1].low[0] not in (NONE[0], OBJECT):
+        if ranges and ranges[-1].low[0] != NONE[0]:
             _require_no_container_entry(scope, name, ranges[-1].low)
     scope.searched.add(name)
     if not scope.has_index(name):
@@ -543,10 +543,17 @@ def _require_no_container_entry(scope: QueryContext, name: str, low: Key) -> Non
             paths = [(index.attributes, tree) for index, tree in scope.composites if name in index.attributes]
             keys = [tree.maxKey()[1][attributes.index(name)] for attributes, tree in paths]
         for key in keys:
-            if key[0] == OBJECT:
-                _require_single_value(name, scope.jar.get(key[1]))
+            if key[0] == OBJECT and _may_be_item(scope.jar, low, value := scope.jar.get(key[1])):
+                _require_single_value(name, value)
     except (ValueError, KeyError):  # there is no such entry, or its object does not exist
         pass
+
+
+def _may_be_item(jar: Any, searched: Key, value: Any) -> bool:
+    """Return whether a search could be meant for the items of a persistent object that is indexed as a whole."""
+    if searched[0] != OBJECT:
+        return bool(searched[0] != NONE[0])
+    return len(searched) > 1 and is_container(value) and not is_multivalued(jar.get(searched[1]))
 
 
 def _require_single_value(name: str, value: Any) -> None:
@@ -554,27 +561,32 @@ def _require_single_value(name: str, value: Any) -> None:
     is_plain = not isinstance(value, Persistent | tuple) and isinstance(value, Number | Sized)
     if is_plain or is_container(value) or hasattr(type(value), "minKey"):
         raise TypeError(
-            f"cannot search .{name} for a plain value: a member has a {type(value).__name__} there. Store a "
+            f"cannot search .{name} for this value: a member has a {type(value).__name__} there. Store a "
             f'supported value, or a list that is declared as each("{name}")'
         )
 
 
 def _range_predicate(scope: QueryContext, name: str, ranges: Sequence[Range]) -> Predicate:
-    index, wants_value = scope.indexes.get(name), bool(ranges) and ranges[-1].low[0] not in (NONE[0], OBJECT)
+    index, low = scope.indexes.get(name), ranges[-1].low if ranges else NONE
     return lambda cls, state: any(
-        contains_key(ranges, key) for key in _attribute_keys(scope, cls, state, name, index, wants_value)
+        contains_key(ranges, key) for key in _attribute_keys(scope, cls, state, name, index, low)
     )
 
 
 def _attribute_keys(
-    scope: QueryContext, cls: type, state: Any, name: str, index: AnyIndex | None, wants_value: bool
+    scope: QueryContext, cls: type, state: Any, name: str, index: AnyIndex | None, low: Key
 ) -> Sequence[Key]:
     """Return the keys by which a member's attribute is compared. A container has one key per item."""
     if name not in state and (index is None or not index.is_ready):
         require_stored(cls, name)
     if index is not None:
         found = index.indexed_value(state)
-        if index.kind != EACH and found[0] == OBJECT and wants_value and not index.is_ready:
+        if (
+            index.kind != EACH
+            and found[0] == OBJECT
+            and not index.is_ready
+            and _may_be_item(scope.jar, low, state.get(name))
+        ):
             _require_single_value(name, state.get(name))
         return (found or (NONE,)) if index.kind == EACH else (found,)
     value = state[name] if name in state else default_of(cls, name)
@@ -587,7 +599,7 @@ def _attribute_keys(
             keys.append(key := sort_key(item))
         except TypeError:  # other values that cannot be indexed equal no value that can be searched for
             key = (OBJECT, b"")
-        if key[0] == OBJECT and wants_value and (not has_items or isinstance(item, Number)):
+        if key[0] == OBJECT and low[0] not in (NONE[0], OBJECT) and (not has_items or isinstance(item, Number)):
             _require_single_value(name, item)
     return [*keys, NONE] if has_items and not value and is_container(value) else keys
 

@@ -264,7 +264,7 @@ class Query(Generic[Member]):
     def __contains__(self, member: object) -> bool:
         if self._slice != UNSLICED or self._after is not None:
             return any(each is member for each in self)
-        if not isinstance(member, Persistent) or member not in self._collection:
+        if not isinstance(member, Persistent) or not self._collection._has_member(member):
             return False
         return bool(self._plan(QueryContext(self._collection)).filter_ids([int.from_bytes(member._p_oid)]))
 

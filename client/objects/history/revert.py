@@ -177,9 +177,9 @@ def _index_reverted(
 
 def _is_stale(connection: IndexingConnection, oid: bytes, entries: dict[int, IndexEntries]) -> bool:
     """Return whether a member's restored entries are wrong, such as for a list that is not reverted with it."""
-    collections = {number: connection.indexing.collection(number) for number in entries}
+    collections = connection.indexing.find_collections(entries)
     with suppress(TypeError):  # this program lacks the class of a value
-        return any(found._audit_member(oid, None, entries[each]) for each, found in collections.items() if found)
+        return any(found._audit_member(oid, None, entries[each]) for each, found in collections.items())
     return False
 
 

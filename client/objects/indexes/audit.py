@@ -90,7 +90,7 @@ def audit(
                 collection.require_unreferenced(member, checked)
             with suppress(TypeError):  # this program lacks the class of a value, and has not changed the value
                 problems = collection._audit_member(oid, old, new)
-                if problems and (earlier := before.indexing.collection(int.from_bytes(collection._p_oid))):
+                if problems and (earlier := before.indexing.collection(collection._id)) is not None:
                     problems -= earlier._audit_member(oid, old, old)
                 if problems:
                     raise IndexMismatch(

@@ -139,8 +139,8 @@ class IndexUpdater:
         self._connection._unfinished.mark_changed()
         self.changed_members(_CONTAINERS)
         for number, changed in list(self._changed.items()):
-            found = changed and number != _CONTAINERS and self.collection(number)
-            if not found or any(index.protects for index in found.index_set().indexes.values()):
+            found = self.collection(number) if changed and number != _CONTAINERS else None
+            if found is None or any(index.protects for index in found.index_set().indexes.values()):
                 if len(changed) > MAX_UNFLUSHED_CHANGES:
                     self.update_before_query()
                 elif changed:
@@ -148,11 +148,12 @@ class IndexUpdater:
 
     def _register_references_of(self, _: object, obj: Any) -> None:
         if WAITING in obj.__dict__:
-            obj.add_pending_members()
+            with suppress(TypeError, ValueError):  # the commit reports the members that are rejected
+                obj.add_pending_members()
         for number in (int.from_bytes(obj._p_oid), *get_index_state(obj).get(PART_OF, ())):
             with suppress(TypeError, POSException.POSKeyError):  # the commit reports an invalid value
                 member = self._connection.get(number.to_bytes(8))
-                for collection in filter(None, map(self.collection, entries_of(member))):
+                for collection in self.find_collections(entries_of(member)).values():
                     collection.indexed_values(member)
 
     def materialize_cursors(self, collection: int | None = None) -> None:
@@ -195,9 +196,7 @@ class IndexUpdater:
     def _record_member(self, member: Any) -> None:
         number, entries = int.from_bytes(member._p_oid), entries_of(member)
         # Compute all values first, so that nothing is queued if one of them cannot be indexed.
-        now = {
-            each: found.indexed_values(member) for each in entries if (found := self.collection(each)) is not None
-        }
+        now = {each: found.indexed_values(member) for each, found in self.find_collections(entries).items()}
         self._recorded.add(number)
         for collection, after in now.items():
             if after != (before := entries[collection]):
@@ -293,6 +292,10 @@ class IndexUpdater:
             owner._p_changed = True
         else:  # conflict with a transaction that adds the former member again, with the container's old items
             self._connection.read_set.add_exclusive(owner)
+
+    def find_collections(self, numbers: Iterable[int]) -> dict[int, Any]:
+        """Return the collections with these ids that still exist, by id."""
+        return {number: found for number in numbers if (found := self.collection(number)) is not None}
 
     def collection(self, number: int) -> Any:
         """Return the collection with the given id, or None if it no longer exists.

@@ -4,7 +4,7 @@ import pytest
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.collections import Collection, StillReferred, each
+from raftstorage.client.collections import Collection, NotUnique, StillReferred, each
 
 from tests.support.commits import commit_connection
 from tests.unit.client.collections.invoices import Thing
@@ -87,3 +87,19 @@ def test_a_revert_needs_the_removed_object_back(connection, books):
         connection.revert(past.root.authors)
     commit_connection(connection)
     assert books[1].author in authors
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["two collections", "one collection"])
+@pytest.mark.parametrize("has_duplicate", [False, True])
+def test_members_that_were_added_before_their_collection_are_protected(connection, has_duplicate, is_shared):
+    books = Collection(Thing, key="n", indexes=["author"], protects=["author"])
+    authors = books if is_shared else Collection(Thing, key="n")
+    duplicates = [authors.add(Thing(n=0)) for _ in range(1 + has_duplicate)]
+    author = authors.add(Thing(n=1))
+    books.add(Thing(n=2, author=author))
+    connection.root.authors, connection.root.books = authors, books
+    with pytest.raises(NotUnique if has_duplicate else StillReferred):
+        authors.remove(author)
+    authors.remove(duplicates[0])
+    with pytest.raises(StillReferred):
+        authors.remove(author)

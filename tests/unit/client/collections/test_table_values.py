@@ -72,6 +72,14 @@ def container(cls, undeclared=ORDERED, whole=REFUSED, by_item=ITEMS):
     return lambda: (cls(["a"]), cls(["b"]), "a", "b"), undeclared, whole, by_item
 
 
+def container_of_references(cls):
+    def create():
+        low, high = Thing(), Thing()
+        return cls([low]), cls([high]), low, high
+
+    return create, UNORDERED, "! ! ! 3 ! 213 !", "1 23 12 3 ! ! 312"
+
+
 def reference(create_low, create_high, by_item=REFUSED):
     return lambda: (create_low(), create_high()) * 2, UNORDERED, UNORDERED, by_item
 
@@ -98,6 +106,8 @@ VALUES = {
     "deque": container(deque, "! ! ! 3 ! ! !", by_item=REFUSED),
     "PersistentList": container(PersistentList, whole="! ! ! 3 ! 213 !"),
     "PersistentMapping": container(PersistentMapping.fromkeys, whole="! ! ! 3 ! 213 !"),
+    "PersistentList of references": container_of_references(PersistentList),
+    "PersistentMapping of references": container_of_references(PersistentMapping.fromkeys),
     "OOTreeSet": container(OOTreeSet, "! ! ! 3 ! 213 312", "! ! ! 3 ! 213 312", REFUSED),
     "reference": reference(Thing, Thing),
     "folder": reference(lambda: Folder("a"), lambda: Folder("b"), "- 123 - 3 ! ! 312"),
@@ -109,7 +119,7 @@ STATES = ("uncommitted", "committed", "scanned", "rebuilt")
 
 def run_cell(connection, kind, index, state):
     first, second, low, high = VALUES[kind][0]()
-    for value in (first, second):
+    for value in (first, second, low, high):
         if isinstance(value, Persistent):
             connection.add(value)
     is_declared_later = state in ("scanned", "rebuilt")
@@ -212,6 +222,24 @@ def test_a_class_default_is_found_whenever_the_class_gained_it(
         things.rebuild()
         connection.sync()
     assert things.check() == []
+
+
+@pytest.mark.parametrize("index", ["none", "plain", "nocase", "composite"])
+@pytest.mark.parametrize("defaults", ["ab", ("a", None), "abc"], ids=str)
+def test_a_changed_default_applies_to_members_that_an_older_class_added(monkeypatch, connection, index, defaults):
+    monkeypatch.setattr(Defaulted, "v", defaults[0], raising=False)
+    things = connection.root.things = Collection(Defaulted, **INDEXES[index])
+    for n, default in enumerate(defaults[1:]):
+        del Defaulted.v
+        things.add(Defaulted(n=n))
+        connection.transaction_manager.commit()
+        Defaulted.v = default
+        for _ in ("scanned", "rebuilt"):
+            for value in defaults:
+                assert sorted(numbers(things.find(v=value))) == [each.n for each in things if each.v == value]
+            things.rebuild()
+            connection.sync()
+    assert index == "none" or "scanning" not in things.find(v="a").explain()
 
 
 @pytest.mark.parametrize("index", ["plain", "unique", "each"])
