@@ -14,14 +14,15 @@ import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, EnumType
 from functools import lru_cache, partial
 from inspect import getattr_static
 from io import BytesIO
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple, NoReturn, get_origin
+from types import CodeType, FunctionType, ModuleType, NoneType
+from typing import Any, Generic, NamedTuple, NoReturn, get_origin
+from uuid import UUID
 from weakref import WeakValueDictionary
 
 from persistent import Persistent
@@ -29,8 +30,8 @@ from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.pickles import Pickler
 
 #: The immutable types, and the classes whose instances depend only on their arguments.
-_VALUE_TYPES = (type(None), bool, int, float, str, bytes, frozenset, Decimal, date, datetime, time, timedelta)
-_CONSTANT_CLASSES = (*_VALUE_TYPES, list, tuple, set, dict, bytearray, range, object, Persistent)
+_VALUE_TYPES = (NoneType, bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta, timezone, UUID)
+_CONSTANT_CLASSES = (*_VALUE_TYPES, list, tuple, set, frozenset, dict, bytearray, range, object, Generic)
 _CONSTRUCTION_METHODS = ("__new__", "__init__", "__post_init__", "__setattr__")
 _CONTAINER_PACKAGES = ("BTrees", "collections", "persistent")
 #: In pure Python, an object without an oid does not report its changes to its jar.
@@ -94,17 +95,16 @@ def _is_proven_constant(value: Any, *callers: Any) -> bool:
     value = get_origin(value) or value
     if any(value is each for each in callers):
         return False
-    if type(value) in _VALUE_TYPES or isinstance(value, Enum | EnumType):
+    if type(value) in _VALUE_TYPES or isinstance(value, Enum | EnumType) or value is type.__call__:
         return True
     if isinstance(value, type):
         if value in _CONSTANT_CLASSES or value.__module__.partition(".")[0] in _CONTAINER_PACKAGES:
             return True
-        used = [*value.__bases__, *_default_factories(value).values()]
+        used = [*value.__bases__, *_default_factories(value).values(), value.__class__.__call__]
         for name, each in vars(value).items():  # a dataclass generates methods that only assign its fields
-            is_generated = is_dataclass(value) and type(each) is FunctionType and "<" in each.__code__.co_filename
-            used.append(
-                each if name in _CONSTRUCTION_METHODS and not is_generated else getattr(each, "fset", None)
-            )
+            is_generated = type(each) is FunctionType and each.__code__.co_qualname.startswith("__create_fn__")
+            is_run = name in _CONSTRUCTION_METHODS and not is_generated
+            used.append(each if is_run else getattr(each, "fset", None))
     elif isinstance(value, partial):
         used = [value.func, *value.args, *value.keywords.values()]
     elif isinstance(value, FunctionType):
@@ -127,9 +127,11 @@ def _list_inputs(code: CodeType, names: dict[str, Any]) -> list[Any]:
             named = names.get(step.argval)
             found.append(named if callable(named) or isinstance(named, ModuleType) else MISSING)
         elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            is_static = previous == "LOAD_GLOBAL" and isinstance(found[-1], ModuleType | EnumType)
-            named = getattr(found.pop(), step.argval, MISSING) if is_static else MISSING
-            found.append(named if callable(named) or isinstance(named, Enum) else MISSING)
+            owner = found.pop() if previous in ("LOAD_GLOBAL", "LOAD_ATTR") and not step.is_jump_target else None
+            named = getattr(owner, step.argval, MISSING)
+            is_constant = isinstance(owner, EnumType) or owner in _VALUE_TYPES  # such as `date.min`
+            is_definition = isinstance(owner, ModuleType) and (callable(named) or isinstance(named, ModuleType))
+            found.append(named if is_constant or is_definition else MISSING)
         elif step.opname in ("LOAD_DEREF", "IMPORT_NAME", "LOAD_NAME", "LOAD_SUPER_ATTR"):
             found.append(MISSING)
         previous = step.opname

@@ -16,8 +16,9 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
+import persistent.list
 import pytest
 from BTrees.OOBTree import OOBTree
 from persistent import Persistent
@@ -28,6 +29,7 @@ from raftstorage.client.collections import Collection
 from raftstorage.client.migrations import Steps, migrate
 from raftstorage.client.objects.records.field_defaults import add_missing_defaults
 
+from tests.unit.client.collections import invoices
 from tests.unit.client.collections.invoices import Status
 
 
@@ -217,12 +219,25 @@ class Nested:
     before: After = field(default_factory=lambda: After("a"))
 
 
+class Clocked(type):
+    def __call__(cls):
+        return time.time()
+
+
+def define_interactively(source):
+    exec(source, names := dict(globals()))  # noqa: S102
+    return names["Made"]
+
+
 CONSTANT = [
+    lambda: persistent.list.PersistentList(), lambda: invoices.Status.OPEN, lambda: date.min, lambda: UUID(int=0),
     list, PersistentList[str], OOBTree, Counter, Nested, partial(dict, a=1), lambda: [], lambda: {"a": [1]},  # noqa: PIE807
     lambda: Decimal("0.00"), lambda: defaultdict(list), lambda: Status.OPEN, lambda: PersistentList(["a"]),
     lambda: [[] for _ in range(3)], lambda: decimal.Decimal(1),
 ]  # fmt: skip
 UNPROVEN = [
+    Clocked("Made", (), {}), lambda: time.timezone, lambda: (date if LIMIT else Status).today(),
+    define_interactively("@dataclass\nclass Made:\n def __post_init__(self): self.at = time.time()"),
     Stamped, time.time, ContextVar("user", default=1).get, partial(uuid4), lambda: int(time.time()), lambda: LIMIT,
     lambda: [time.time() for _ in "a"], lambda: os.environ.get("USER"), lambda: date.today().year,
     (lambda value: lambda: value)(1), lambda now=time.time: now(), lambda: __import__("time").time(),
