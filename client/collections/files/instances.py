@@ -6,6 +6,7 @@ import dataclasses
 import json
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet, Set
+from decimal import Decimal
 from functools import partial
 from typing import Any, get_origin
 
@@ -42,8 +43,8 @@ def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = froze
     missing = [name for name in required_attributes(cls) if name not in values]
     absent = missing
     if missing and not dataclasses.is_dataclass(cls) and not values.keys() <= parameters.keys():  # a dump
-        absent = sorted(name for name in assigned_attributes(cls) if name not in values and not hasattr(cls, name))
-        absent = absent if assigned_attributes(cls) else missing
+        assigned = [name for name in assigned_attributes(cls) or missing if not hasattr(cls, name)]
+        absent = sorted(name for name in assigned if values.keys().isdisjoint({name, name.lstrip("_")}))
     if absent:
         raise ValueError(
             f"{cls.__name__} requires {', '.join(map(repr, absent))}. Add the column, or remove the row"
@@ -124,14 +125,16 @@ def has_value(held: Any, value: Any, format_value: Formatter) -> bool:
 
 def _require_same_type(cls: type, name: str, held: Any, value: Any, typed: Set[str]) -> None:
     """Raise ValueError unless a declaration, the constructor or the current value vouches for a value's type."""
-    is_empty = held is None or held is _MISSING
-    if type(held) is type(value) or name in typed or assigned_attributes(cls).get(name, is_empty):
+    is_empty, hint = held is None or held is _MISSING, split_optional(attribute_types(cls).get(name))[0]
+    if type(held) is type(value) or name in typed or (value is None and (is_empty or type(held) is hint)):
         return
-    if value is None and (is_empty or type(held) is split_optional(attribute_types(cls).get(name))[0]):
+    is_widened = type(held) is int and hint in (float, Decimal)
+    is_compatible = is_empty or value is None or is_widened or hint in (Any, object)
+    if is_compatible and assigned_attributes(cls).get(name, is_empty):
         return
     if not isinstance(getattr(cls, name, None), property) and not _is_annotated(cls, name):
         raise ValueError(
-            f"cannot store a {type(value).__name__} in {name!r}: {cls.__name__}() may convert that argument to "
+            f"cannot store a {type(value).__name__} in {name!r}: {cls.__name__} may convert that argument to "
             "another type. Annotate the attribute in the class, pass its type in types=, or skip the column"
         )
 

@@ -77,7 +77,10 @@ def required_attributes(cls: Any) -> list[str]:
 def assigned_attributes(cls: Any) -> dict[str, bool]:
     """Return the attributes that the constructors assign, and whether each gets the argument of its name as is."""
     found: dict[str, bool] = {}
-    for code in {each.__init__.__code__ for each in cls.__mro__ if inspect.isfunction(each.__init__)}:
+    methods = [each.__init__ for each in cls.__mro__]
+    for code in (each.__code__ for each in methods if inspect.isfunction(each)):  # the list grows
+        named = [getattr(each, "fset", each) for each in (getattr(cls, name, None) for name in code.co_names)]
+        methods += [each for each in named if inspect.isfunction(each) and each not in methods]
         stack: list[Any] = []  # the name of the variable that each value comes from, or None
         steps = list(dis.get_instructions(code))
         changed = {name for step in steps if "STORE_FAST" in step.opname for name in step.argrepr.split(", ")[:1]}

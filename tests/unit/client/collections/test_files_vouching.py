@@ -61,6 +61,42 @@ def test_the_remedy_of_a_refusal_works(connection):
     assert (things[3].status, type(things[3].tags)) == (Status.PAID, PersistentList)
 
 
+class Delegating(Persistent):
+    """Assigns through a method and a property, and converts an argument after storing it."""
+
+    name = property(lambda self: self._name, lambda self, name: self.rename(name))
+
+    def __init__(self, code: int, name: str, price: float, status: str = "open"):
+        self.code, self.name, self.status = code, name, status
+        self.set_up(price)
+
+    def rename(self, name):
+        self._name = name
+
+    def set_up(self, price):
+        self.price, self.status = price, Status(self.status)
+
+
+@pytest.mark.parametrize(
+    ("text", "refusal"),
+    [
+        ("code,stock\n3,5", "requires '_name', 'price', 'status'"),
+        ("code,name,price,status\n3,a,1,paid", "may convert that argument"),
+        ("code,status\n1,paid", "may convert that argument"),
+    ],
+)
+def test_what_a_constructor_delegates_counts_as_its_own(connection, text, refusal):
+    with pytest.raises(InvalidFile, match=refusal):
+        load(connection, [Delegating(1, "a", 1.0)], text, types={"stock": int})
+
+
+def test_a_cell_keeps_a_type_that_the_application_assigned(connection):
+    product = Product(1, "x", 0)
+    product.price = Decimal("1.10")
+    with pytest.raises(InvalidFile, match="cannot store a float in 'price'"):
+        load(connection, [product], "code,price\n1,2.5")
+
+
 class Base:
     def __init__(self, a):
         self.a = a
