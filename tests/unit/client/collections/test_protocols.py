@@ -83,3 +83,11 @@ def test_a_reference_is_a_key_wherever_a_key_is_accepted(connection, is_committe
     assert (banned in bans, ban in bans, other in bans, bans[banned]) == (True, True, False, ban)
     assert banned not in bans.find()
     assert (bans.discard(other), bans.discard(banned), len(bans)) == (False, True, 0)
+
+
+def test_a_reference_key_needs_a_database_like_any_key():
+    bans, banned = Collection(Thing, key="user"), Customer("a")
+    bans.add(Thing(user=banned))
+    for use in (bans.__contains__, bans.discard, bans.get):
+        with pytest.raises(POSException.ConnectionStateError):
+            use(banned)

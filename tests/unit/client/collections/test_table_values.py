@@ -161,6 +161,26 @@ def test_each_cell_has_its_answers(request, rng, monkeypatch, connection, kind, 
     assert actual == expected
 
 
+@pytest.mark.parametrize("is_committed", [False, True])
+@pytest.mark.parametrize("kind", [kind for kind in VALUES if kind != "reference"])
+def test_a_value_that_an_index_accepts_is_a_key(connection, kind, is_committed):
+    """The kind "reference" has the members' own class, so `in` tests whether the object itself is a member."""
+    first, second, _, _ = VALUES[kind][0]()
+    things = connection.root.things = Collection(Thing, key="v")
+    for value in (first, second):
+        if isinstance(value, Persistent):
+            connection.add(value)
+    if VALUES[kind][2] == REFUSED:
+        with pytest.raises(TypeError):
+            things.add(Thing(v=first))
+        return
+    member = things.add(Thing(v=first))
+    if is_committed:
+        connection.transaction_manager.commit()
+    assert (first in things, things[first], second in things, things.get(second)) == (True, member, False, None)
+    assert (things.discard(second), things.discard(first), len(things)) == (False, True, 0)
+
+
 @each_threshold
 @pytest.mark.parametrize("cls", [str, list, tuple, set, dict.fromkeys, PersistentList, PersistentMapping.fromkeys])
 def test_a_text_index_and_a_scan_agree(monkeypatch, connection, cls, threshold):
