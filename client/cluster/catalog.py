@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import grpc
+import grpc.aio
 from raftstorage.client.errors import AccessDenied, ClientDisconnected, ClusterError, NoSuchDatabase
-from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL, admin_pb2_grpc
+from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import parse_location
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
-from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, describe_rpc_error
-from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
+from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
+from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
+from raftstorage.proto.transport.tls import Access
+from raftstorage.proto.util.event_loop import call_outside_loop
 
 if TYPE_CHECKING:
     from .cluster import Cluster
@@ -24,7 +28,6 @@ if TYPE_CHECKING:
 ATTEMPT_TIMEOUT_SECONDS = 5.0
 #: The pause after all nodes have been tried, such as during an election.
 RETRY_SECONDS = 0.1
-_CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
 _TOO_OLD_FOR_QUOTAS = (
     grpc.StatusCode.UNIMPLEMENTED,
     "a member of the cluster is too old for quotas: upgrade all nodes",
@@ -110,31 +113,38 @@ class Catalog:
         return self._call("ChangeDatabases", request, is_change=not dry_run, has_quota=has_quota)
 
     def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> pb.DatabasesReply:
-        """Try each node in turn, until one serves the request or the timeout expires."""
-        deadline = time.monotonic() + self._timeout
+        work = self._call_any_node(method, request, is_change=is_change, has_quota=has_quota)
+        return call_outside_loop(lambda: asyncio.run(work))
+
+    async def _call_any_node(
+        self, method: str, request: Any, *, is_change: bool, has_quota: bool
+    ) -> pb.DatabasesReply:
+        """Try the nodes as they respond, until one serves the request or the timeout expires."""
+        deadline, access = time.monotonic() + self._timeout, resolve_access(self._access)
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         may_have_changed = was_denied = False
-        addresses = [*self._addresses]
         leaders: dict[str, ReportedMember] = {}  # by advertised address
         while True:
-            for address in addresses:  # a reported leader is added during the loop
+            tried: set[str] = set()
+            while untried := {a: leaders.get(a) for a in (*leaders, *self._addresses) if a not in tried}:
                 timeout = min(ATTEMPT_TIMEOUT_SECONDS, max(RETRY_SECONDS, deadline - time.monotonic()))
-                was_sent = False
+                if (channel := await _connect(untried, access, timeout, errors)) is None:
+                    break
+                address, was_sent = channel.address, False
+                tried.add(address)
                 try:
-                    with member_channel(address, leaders.get(address), _CHANNEL_OPTIONS, self._access) as channel:
-                        stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+                    async with channel.resources:
                         # A failure here shows that the node is unreachable, before a change is sent to it.
-                        members = stub.Members(pb.MembersRequest(), timeout=timeout)
-                        leaders |= self._find_leader(members, address)
-                        addresses += leaders.keys() - {*addresses}
+                        members = await channel.stub.Members(pb.MembersRequest(), timeout=timeout)
+                        leaders = self._find_leader(members, address) or leaders
                         if has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
                             errors[address] = _TOO_OLD_FOR_QUOTAS
                             continue
                         was_sent = True
-                        reply: pb.DatabasesReply = getattr(stub, method)(request, timeout=timeout)
+                        reply: pb.DatabasesReply = await getattr(channel.stub, method)(request, timeout=timeout)
                         return reply
-                except grpc.RpcError as error:
-                    code, details = errors[address] = describe_rpc_error(error, address, self._access)
+                except grpc.aio.AioRpcError as error:
+                    code, details = errors[address] = error.code(), error.details() or ""
                 if was_sent:
                     _raise_if_refused(address, code, details)
                     may_have_changed |= is_change and code is not grpc.StatusCode.FAILED_PRECONDITION
@@ -154,7 +164,7 @@ class Catalog:
             if is_late:
                 raise ClientDisconnected(f"no leader was found ({reasons})")
             was_denied = is_denied
-            time.sleep(RETRY_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
 
     def _find_leader(self, reply: pb.MembersReply, address: str) -> dict[str, ReportedMember]:
         """Return by its address the leader that the node at `address` has reported, unless it is that node."""
@@ -184,6 +194,22 @@ def list_all_databases(
     if not databases or databases[0].number:
         raise AccessDenied("--all requires a role that is not limited to named databases")
     return databases
+
+
+async def _connect(
+    targets: Mapping[str, ReportedMember | None],
+    access: Access | None,
+    seconds: float,
+    errors: dict[str, tuple[grpc.StatusCode, str]],
+) -> AdminChannel | None:
+    """Return a channel to the first of the `targets` that responds, or None. Adds the failures to `errors`."""
+    failures: dict[str, grpc.aio.AioRpcError] = {}
+    try:
+        return await open_admin_channel(targets, access, seconds, failures)
+    except grpc.aio.AioRpcError:
+        return None
+    finally:
+        errors |= {address: (error.code(), error.details() or "") for address, error in failures.items()}
 
 
 def _raise_if_refused(address: str, code: grpc.StatusCode, details: str) -> None:

@@ -1,21 +1,22 @@
-"""Finds a working path to a replica, direct or through a relay, by opening short-lived sessions."""
+"""Finds a working path to a replica, direct or through a relay, and keeps the session that it opened there."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from functools import partial
+from typing import Any, NamedTuple, Protocol
 
-import grpc.aio
-from raftstorage.client.errors import AccessDenied
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.calls import EOF
-from raftstorage.proto.transport.dialing import race
+from raftstorage.proto.transport.dialing import Attempt, NoConnection, dial_first
 from raftstorage.proto.transport.relay import Route
 
 #: A ping that fills at least one packet in each direction, even a jumbo frame.
 FULL_SIZE_PING = pb.Ping(padding=bytes(9000))
+#: A proxy that speaks HTTP/2 answers for a hung backend until the Hello. This many Hellos overlap on one path.
+HELLOS_PER_TIMEOUT = 3
 
 
 class Stream(Protocol):
@@ -36,60 +37,93 @@ Path = str | Route
 Dial = Callable[[Path], AbstractAsyncContextManager[Stream]]
 
 
-class PathProbe:
-    """One search for a path that carries full-sized packets both ways.
+class OpenSession(NamedTuple):
+    """A stream on which a node has answered `hello`. Its owner must exit `resources`, which closes the stream.
 
-    `hello` returns the client's handshake message. The search ends after `timeout` seconds. If `node_id` is set, a
-    path counts only if that node accepts the session.
+    `events` are the events received so far, starting with that answer, which took `seconds`.
     """
 
-    def __init__(self, dial: Dial, hello: Callable[[], pb.Hello], timeout: float, node_id: int = 0) -> None:
-        #: How long the node took to respond on the path that was found.
-        self.seconds = 0.0
+    path: Path
+    stream: Stream
+    hello: pb.Hello
+    events: list[pb.Event]
+    seconds: float
+    resources: AsyncExitStack
+
+
+class PathSearch:
+    """One search for a path on which a node answers a handshake.
+
+    Args:
+        dial: Opens a stream.
+        hello: Returns the client's handshake message.
+        next_id: Allocates a request id.
+        timeout: How long the node may take for each answer, once it is connected.
+        node_id: If set, a direct path counts only if that node accepts the session.
+        checks_packets: A path counts only if it carries full-sized packets both ways.
+    """
+
+    def __init__(
+        self,
+        dial: Dial,
+        hello: Callable[[], pb.Hello],
+        next_id: Callable[[], int],
+        timeout: float,
+        *,
+        node_id: int = 0,
+        checks_packets: bool = True,
+    ) -> None:
         #: The first path on which the node completed a handshake, even if the path then lost the ping.
         self.lossy_path: Path | None = None
-        #: The last path that failed, and the reason.
-        self.failure: tuple[Path, BaseException] | None = None
+        #: The paths that have failed, in that order, and the reasons.
+        self.failures: dict[Path, Exception] = {}
         self._dial = dial
         self._hello = hello
+        self._next_id = next_id
         self._timeout = timeout
         self._node_id = node_id
+        self._checks_packets = checks_packets
 
-    async def find(self, paths: Sequence[Path]) -> Path | None:
-        """Return the first path that works, or None. Earlier paths are preferred."""
-        if paths:
-            self.failure = paths[0], EOFError(f"no response in {self._timeout:.0f} s")
-        return await race(paths, self._try_path, self._timeout)
-
-    async def _try_path(self, path: Path) -> bool:
-        clock = asyncio.get_running_loop().time
+    async def find(self, paths: Sequence[Path]) -> OpenSession | None:
+        """Return the session on the first path that works, or None. Earlier paths are preferred."""
         try:
-            hello = self._hello()
-            hello.after_tid = b""
-            async with self._dial(path) as stream:
-                started = clock()
-                try:
-                    welcome = (await _call(stream, pb.Request(id=1, hello=hello))).welcome
-                    if self._node_id and welcome.node_id != self._node_id:
-                        raise EOFError(f"node {self._node_id} has not accepted the session")
-                    self.lossy_path = self.lossy_path or path
-                    if welcome.pings:
-                        await _call(stream, pb.Request(id=2, ping=FULL_SIZE_PING))
-                finally:
-                    stream.cancel()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError, EOFError, AccessDenied) as error:
-            self.failure = path, error.with_traceback(None)
-            return False
-        self.seconds = clock() - started
-        return True
+            won = await dial_first(lambda: paths, self._attempt, self.failures)
+        except NoConnection:
+            return None
+        return won.result._replace(resources=won.resources)
+
+    async def _attempt(self, attempt: Attempt[Path, OpenSession]) -> OpenSession:
+        attempt.start_nested_dial()
+        start_step = partial(attempt.start_step, self._timeout, self._timeout / HELLOS_PER_TIMEOUT)
+        return await self.open(attempt.way, attempt.resources, start_step)
+
+    async def open(self, path: Path, resources: AsyncExitStack, start_step: Callable[[], None]) -> OpenSession:
+        """Open one session, and register it with `resources`. Calls `start_step` before each round trip."""
+        clock = asyncio.get_running_loop().time
+        stream = await resources.enter_async_context(self._dial(path))
+        resources.callback(stream.cancel)
+        start_step()
+        hello, started = self._hello(), clock()
+        await stream.write(pb.RequestBatch(requests=[pb.Request(id=self._next_id(), hello=hello)]))
+        events = await _read_events(stream)
+        welcome = events[0].welcome
+        if isinstance(path, Route) and welcome.node_id not in (0, path.node_id):
+            raise EOFError(f"the address of node {path.node_id} leads to node {welcome.node_id}")
+        if self._node_id and welcome.node_id != self._node_id:
+            raise EOFError(f"node {self._node_id} has not accepted the session")
+        self.lossy_path = self.lossy_path or path
+        if self._checks_packets and welcome.pings:
+            start_step()
+            ping = pb.Request(id=self._next_id(), ping=FULL_SIZE_PING)
+            await stream.write(pb.RequestBatch(requests=[ping]))
+            received: list[pb.Event] = []
+            while not any(event.id == ping.id for event in received):
+                received = await _read_events(stream)
+                events += received
+        return OpenSession(path, stream, hello, events, clock() - started, resources)
 
 
-async def _call(stream: Stream, request: pb.Request) -> pb.Event:
-    """Send `request`, and return its response. Other events are ignored."""
-    await stream.write(pb.RequestBatch(requests=[request]))
-    while (batch := await stream.read()) is not EOF:
-        events: Sequence[pb.Event] = batch.events
-        for event in events:
-            if event.id == request.id:
-                return event
-    raise EOFError(f"the node ended the stream: {await stream.details()}")
+async def _read_events(stream: Stream) -> list[pb.Event]:
+    if (batch := await stream.read()) is EOF:
+        raise EOFError(f"the node ended the stream: {await stream.details()}")
+    return list(batch.events)

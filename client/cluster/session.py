@@ -37,13 +37,13 @@ from raftstorage.proto.transport.tls import Access
 
 from .direct import supported_direct_calls
 from .multipart import Callback, CancelRequest, MultipartCall
-from .paths import FULL_SIZE_PING, Dial, PathProbe, Stream
+from .paths import FULL_SIZE_PING, Dial, OpenSession, Path, PathSearch, Stream
 
 log = logging.getLogger(__name__)
 
 EOF = grpc.aio.EOF  # type: ignore[attr-defined]
 
-HANDSHAKE_TIMEOUT_SECONDS = 3.0  # counted from the first packet, so DNS resolution is excluded
+HANDSHAKE_TIMEOUT_SECONDS = 3.0  # for the answer to a Hello; the steps of connecting have their own limits
 #: A node that accepts connections but responds too late is slow. Its handshake timeout doubles, up to this factor.
 MAX_HANDSHAKE_TIMEOUT_FACTOR = 4
 #: How long a replica may be silent before it is probed: PROBE_AFTER_SECONDS while requests are in flight, and
@@ -169,10 +169,12 @@ class Connection:
         self._probe_task: asyncio.Task[None] | None = None  # searches for a path with new connections
         self._routes = routes
         self._route: Route | None = None  # the route of the current or next stream; None is the direct path
-        self._next_route: Route | None = None  # a route that a search has found
+        self._next_route: Route | None = None  # the route to dial next
+        self._found: OpenSession | None = None  # a session that a search has opened, to be used next
+        self._closing: list[asyncio.Task[None]] = []  # close the sessions that were found but not used
         self._searches = SearchSchedule()
         self._holds: SessionHolds | None = None  # tracked only while the stream is relayed
-        self._is_direct_usable = False  # the stream is relayed, but a direct connection has responded
+        self._direct: OpenSession | None = None  # a direct session, which waits until the relayed stream is idle
         self._releases = deque(maxlen=MAX_REPEATED_RELEASES) if releases is None else releases
         self._accepts_pings = False
         self._is_send_stalled = False
@@ -200,6 +202,9 @@ class Connection:
         if second is not None:
             second.cancel()
             await asyncio.wait({second})
+        self._drop_unused_sessions()
+        if self._closing:
+            await asyncio.wait(self._closing)
 
     def detach(self) -> None:
         """Detach the connection from its owner immediately, because `close` takes several loop iterations.
@@ -338,58 +343,92 @@ class Connection:
         if self._probe_task is not None:
             self._probe_task.cancel()
 
-    def _create_probe(self, node_id: int = 0) -> PathProbe:
-        return PathProbe(self._dial, self._owner.hello, self._handshake_timeout, node_id)
+    def _create_search(self, *, node_id: int = 0, checks_packets: bool = True) -> PathSearch:
+        return PathSearch(
+            self._dial,
+            lambda: self._owner.hello(),
+            partial(self._expect, None),
+            self._handshake_timeout,
+            node_id=node_id,
+            checks_packets=checks_packets,
+        )
 
     async def _replace_dead_connection(self) -> None:
-        """Reconnect if the node responds on a new connection, which shows that the current connection is dead."""
+        """Switch to a new connection on which the node responds, which shows that the current one is dead."""
         while self.replica.suspect:
-            probe = self._create_probe()
-            path = await probe.find([self.replica.address, *self._routes(self.replica)]) or probe.lossy_path
-            # A node that was slow to respond on the new connection gets as much time again on the old one.
-            await asyncio.sleep(STALL_GRACE_SECONDS + probe.seconds)
-            if path is not None and self.replica.suspect:
-                log.warning("the connection to %s is dead; reconnecting", self.replica.address)
-                self._switch_path(path if isinstance(path, Route) else None)
-                return
+            search = self._create_search()
+            found = await search.find([self.replica.address, *self._routes(self.replica)])
+            try:
+                # A node that was slow to respond on the new connection gets as much time again on the old one.
+                await asyncio.sleep(STALL_GRACE_SECONDS + (0.0 if found is None else found.seconds))
+                if (way := found or search.lossy_path) is not None and self.replica.suspect:
+                    log.warning("the connection to %s is dead; reconnecting", self.replica.address)
+                    found = None
+                    self._switch_path(way)
+                    return
+            finally:
+                self._discard(found)
 
     async def _find_relay(self) -> None:
-        probe = self._create_probe()
-        route = await probe.find(self._routes(self.replica))
+        search = self._create_search()
+        found = await search.find(self._routes(self.replica))
         self._searches.record_search(self._loop.time())
-        if isinstance(route, Route):
-            self._switch_path(route)
-        elif probe.failure is not None:
-            route, error = probe.failure
+        if found is not None:
+            self._switch_path(found)
+        elif search.failures:
+            route, error = search.failures.popitem()
             relay = route.relay if isinstance(route, Route) else route
             self.replica.relay_error = f"{relay}: {_describe_cause(error, relay)}"
+            if isinstance(error, TimeoutError):
+                self._lengthen_handshake_timeout()
+
+    def _lengthen_handshake_timeout(self) -> None:
+        limit = MAX_HANDSHAKE_TIMEOUT_FACTOR * HANDSHAKE_TIMEOUT_SECONDS
+        self._handshake_timeout = min(2 * self._handshake_timeout, limit)
 
     async def _find_direct_path(self) -> None:
+        self._drop_unused_sessions()
         # From the client's network, a member's address may lead to another node or cluster.
-        probe = self._create_probe(self.replica.node_id)
-        self._is_direct_usable = await probe.find([self.replica.address]) is not None
+        self._direct = await self._create_search(node_id=self.replica.node_id).find([self.replica.address])
         self._searches.restart(self._loop.time(), RETURN_AFTER_SECONDS)
-        if self._is_direct_usable:
+        if self._direct is not None:
             self._return_to_direct()
 
     def _return_to_direct(self) -> None:
         """Leave the relay, unless that would interrupt a request or end a lease."""
         if self._holds is not None and not self._calls and self._holds.is_empty(self._loop.time()):
             log.info("the node at %s can be reached directly again", self.replica.address)
-            self._is_direct_usable = False
-            self._switch_path(None)
+            direct, self._direct = self._direct, None
+            self._switch_path(direct)
 
     def reset(self) -> None:
-        """Reconnect immediately on the same path, by closing the stream or by cutting the backoff short."""
+        """Reconnect immediately on the same path, by closing the stream or by cutting the backoff short.
+
+        The next Hello is a new one, because the client's position may have changed.
+        """
+        self._stop_search()
         self._switch_path(self._route if self.replica.connected else self._next_route)
 
-    def _switch_path(self, route: Route | None) -> None:
-        """Reconnect immediately through `route`, or directly."""
-        self._next_route = route
+    def _switch_path(self, way: OpenSession | Path | None) -> None:
+        """Continue immediately on a session that is open, or reconnect on a path. None is the direct path."""
+        self._drop_unused_sessions()
+        if isinstance(way, OpenSession):
+            self._found, way = way, way.path
+        self._next_route = way if isinstance(way, Route) else None
         if self._session is not None:
             self._session.cancel()
         elif self._redial_wakeup is not None and not self._redial_wakeup.done():
             self._redial_wakeup.set_result(None)
+
+    def _drop_unused_sessions(self) -> None:
+        self._discard(self._found)
+        self._discard(self._direct)
+        self._found = self._direct = None
+
+    def _discard(self, session: OpenSession | None) -> None:
+        if session is not None:
+            self._closing = [task for task in self._closing if not task.done()]
+            self._closing.append(self._loop.create_task(session.resources.aclose()))
 
     def warn_leader_unreachable(self) -> None:
         """Warn once if the leader has never been reachable, and no relay is left to try.
@@ -423,7 +462,7 @@ class Connection:
             # A refusal persists until an operator intervenes, so retry less often.
             refused = isinstance(error, REFUSALS)
             del task, error  # drop the references that keep the channel alive
-            if self._next_route is not None:
+            if self._next_route is not None or self._found is not None:
                 continue
             self._search_if_due(self._loop.time(), is_urgent=False)
             self._redial_wakeup = self._loop.create_future()
@@ -443,11 +482,12 @@ class Connection:
         multipart_calls, self._multipart_calls = self._multipart_calls, deque()
         calls, self._calls = self._calls, {}
         reason = "the connection was lost" if was_connected else self.replica.last_error
-        timeout, self._handshake_timeout = self._handshake_timeout, HANDSHAKE_TIMEOUT_SECONDS
         if isinstance(error, TimeoutError):
-            reason = f"no response in {timeout:.0f} s"
-            self._handshake_timeout = min(2 * timeout, MAX_HANDSHAKE_TIMEOUT_FACTOR * HANDSHAKE_TIMEOUT_SECONDS)
-        elif error is not None:
+            error = TimeoutError(f"no response in {self._handshake_timeout:.0f} s")
+            self._lengthen_handshake_timeout()
+        elif was_connected:
+            self._handshake_timeout = HANDSHAKE_TIMEOUT_SECONDS
+        if error is not None:
             reason = _describe_cause(error, self.replica.address)
         if self._route is not None and not was_connected:  # the relay's refusal is not the replica's
             self.replica.relay_error = f"{self._route.relay}: {reason}"
@@ -464,13 +504,22 @@ class Connection:
             multipart.on_stream_lost()
         self._pending.clear()  # clear last: the callbacks check whether their request was sent
 
+    async def _open_session(self, path: Path) -> OpenSession:
+        search = self._create_search(checks_packets=False)
+        if (session := await search.find([path])) is None:
+            raise search.failures.pop(path)
+        return session
+
     async def _run_stream(self) -> None:
         self._route, self._next_route = self._next_route, None
-        async with self._dial(self._route or self.replica.address) as stream:
+        found, self._found = self._found, None
+        self._drop_unused_sessions()
+        session = found or await self._open_session(self._route or self.replica.address)
+        async with session.resources:
+            stream = session.stream
             writer: asyncio.Task[None] | None = None
             try:
-                async with asyncio.timeout(self._handshake_timeout):
-                    await self._handshake(stream)
+                self._accept_session(session)
                 writer = self._loop.create_task(self._write(stream))
                 if isinstance(stream, ClientCall):
                     self._grpc_call = stream
@@ -498,23 +547,14 @@ class Connection:
         self._record_activity()
         for event in batch.events:
             self._receive(event)
-        if self._is_direct_usable:
+        if self._direct is not None:
             self._return_to_direct()
 
-    async def _send_hello(self, stream: Stream, hello: pb.Hello) -> list[pb.Event]:
-        """Send `hello`, and return the first batch of events in response."""
-        self._next_id += 1
-        await stream.write(pb.RequestBatch(requests=[pb.Request(id=self._next_id, hello=hello)]))
-        batch = await stream.read()
-        if batch is EOF:
-            raise EOFError(f"{self.replica.address} ended the stream: {await stream.details()}")
-        return list(batch.events)
-
-    async def _handshake(self, stream: Stream) -> None:
+    def _accept_session(self, session: OpenSession) -> None:
+        """Check the node's answer to the Hello, and mark the replica as connected."""
+        stream, hello, events = session.stream, session.hello, session.events
         self.partial_oids, self.is_batching = [], False
-        hello = self._owner.hello()
         self.after_tid = hello.after_tid
-        events = await self._send_hello(stream, hello)
         first = events.pop(0)
         if first.HasField("failure"):
             raise _handshake_error(self.replica.address, first.failure)
@@ -524,9 +564,7 @@ class Connection:
             )
         _check_database(self.replica.address, hello, first.welcome)
         route = self._route
-        if route is not None and route.node_id != first.welcome.node_id:
-            raise EOFError(f"the address of node {route.node_id} leads to node {first.welcome.node_id}")
-        self._is_send_stalled = self._is_direct_usable = False
+        self._is_send_stalled = False
         self._accepts_pings = first.welcome.pings
         self._holds = None if route is None else SessionHolds(first.welcome.lease_ms / 1000)
         self.replica.relay, self.replica.relay_error = "" if route is None else route.relay, ""

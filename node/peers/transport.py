@@ -81,7 +81,7 @@ class Dialer:
         address: The peer's host:port.
         attempt: Called with each new stream. It performs the handshake, calls `on_link_up`, and returns when the
             link ends. It returns False if the handshake was refused, and handles ordinary stream errors itself.
-        on_unresolved: Called with the reason if the host name cannot be resolved.
+        on_unresolved: Called with the reason if no connection can be opened.
         eager: If True, dial whenever there is no link. If False, dial only after `request_dial`.
     """
 
@@ -156,8 +156,9 @@ class Dialer:
                         self._due.clear()
                     not_refused = await self._run_attempt(stream)
             except grpc.aio.AioRpcError as error:
-                self._on_unresolved(self, error.details() or "cannot resolve the host name")
-                not_refused = True
+                reason = error.details() or "cannot resolve the host name"
+                not_refused = error.code() not in ACCESS_DENIED_CODES
+                self._on_unresolved(self, reason if not_refused else f"{error.code().name}: {reason}")
             if self._retired:
                 return
             if loop.time() - begin > HELLO_TIMEOUT_SECONDS:

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Sequence
 from typing import Any
 
 import grpc
+import grpc.aio
 from raftstorage.node.diagnostics.status import NodeStatus, group_by_cluster, leader_of
 from raftstorage.ops.admin.polling import StatusClient, find_unqueried_members
 from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.addresses import partition_address
-from raftstorage.proto.transport.forwarder import ReportedMember
+from raftstorage.proto.transport.admin_channels import WRONG_NODE
 from rich.console import Console
 from rich.table import Table
 
 POLL_SECONDS = 0.2
+#: How long a leader may take for a read, before the command looks for another leader.
+MAX_READ_SECONDS = 5.0
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 #: gRPC status codes that mean the request was rejected and nothing was changed.
 REJECTION_CODES = frozenset(
     {
@@ -40,43 +43,40 @@ class NoLeader(CommandError):
     """No leader was found through the given addresses."""
 
 
-def _connect_to_leader(addresses: Sequence[str], timeout: float) -> tuple[str, grpc.Channel]:
-    """Return the address of a leader that responds, and a channel to that leader, which the caller must close.
+def _find_leader(client: StatusClient, timeout: float) -> str:
+    """Return the address of a node that calls itself the leader. The client keeps its connection to that node.
 
     Raises NoLeader after `timeout` seconds. Raises CommandError if the nodes belong to different clusters, or all
     of them deny access.
     """
     deadline, denied = time.monotonic() + timeout, False
-    with StatusClient(addresses) as client:
-        while True:
-            statuses = client.query(min(2.0, max(POLL_SECONDS, timeout)))
-            _require_one_cluster(statuses)
-            before, denied = denied, all(status.denied for status in statuses)
-            # Require two denials in a row, because a node that is restarting can appear to deny access.
-            if before and denied:
-                reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)
-                raise CommandError(f"all nodes denied access ({reasons})", 2)
-            statuses += _query_reported_leaders(statuses, client.members)
-            leader = leader_of(statuses)
-            if leader is not None:
-                try:
-                    return leader.address, client.take_channel(leader.address)
-                except grpc.RpcError as error:
-                    statuses[statuses.index(leader)] = NodeStatus(leader.address, None, error.details() or "")
-            if time.monotonic() > deadline:
-                reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
-                raise NoLeader(f"no leader was found ({reasons})")
-            time.sleep(POLL_SECONDS)  # poll, because nodes do not notify commands of elections
+    seconds = min(2.0, max(POLL_SECONDS, timeout))
+    while True:
+        statuses = client.query(seconds)
+        _require_one_cluster(statuses)
+        before, denied = denied, all(status.denied for status in statuses)
+        # Require two denials in a row, because a node that is restarting can appear to deny access.
+        if before and denied:
+            reasons = "; ".join(f"{status.address}: {status.error}" for status in statuses)
+            raise CommandError(f"all nodes denied access ({reasons})", 2)
+        reported = client.query(seconds, find_unqueried_members(statuses, leaders=True))
+        clusters = group_by_cluster(statuses)
+        statuses += [_reject_stranger(client, each, clusters) for each in reported]
+        if (leader := leader_of(statuses)) is not None:
+            return leader.address
+        if time.monotonic() > deadline:
+            reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
+            raise NoLeader(f"no leader was found ({reasons})")
+        client.disconnect([each.address for each in (*statuses, *reported)])
+        time.sleep(POLL_SECONDS)  # poll, because nodes do not notify commands of elections
 
 
-def _query_reported_leaders(
-    statuses: Sequence[NodeStatus], members: Mapping[str, ReportedMember]
-) -> list[NodeStatus]:
-    """Query any leader that the given nodes report and that has not been queried yet, and return its status."""
-    with StatusClient(find_unqueried_members(statuses, leaders=True)) as client:
-        client.members |= members
-        found = client.query()
-    return [each for each in found if each.reply is None or each.reply.cluster_id in group_by_cluster(statuses)]
+def _reject_stranger(client: StatusClient, status: NodeStatus, clusters: Container[str]) -> NodeStatus:
+    """Return `status`, or an error if the node that responded at a member's address is not that member."""
+    reply = status.reply
+    if reply is None or (reply.cluster_id in clusters and status.address not in client.misdirected):
+        return status
+    return NodeStatus(status.address, None, f"the member's address {WRONG_NODE}")
 
 
 def _describe_known_leader(status: NodeStatus) -> str:
@@ -101,26 +101,38 @@ def call_leader(
 
     Raises CommandError if the leader rejects the request or does not respond.
 
-    A `read_only` call is retried on the next leader until `timeout` seconds have passed. A change is sent only
-    once, because it may already have been applied and then reverted by another operator.
+    A `read_only` call follows a read barrier, so that a deposed leader cannot answer it. It is retried on the next
+    leader until `timeout` seconds have passed. A change is sent only once, because it may already have been
+    applied and then reverted by another operator.
     """
     deadline = time.monotonic() + timeout
     while True:
-        leader, channel = _connect_to_leader(addresses, deadline - time.monotonic())
-        with channel:
+        with StatusClient(addresses) as client:
+            leader = _find_leader(client, deadline - time.monotonic())
             try:
-                stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-                return getattr(stub, method)(request, timeout=timeout)
-            except grpc.RpcError as error:
+                if read_only:
+                    _pass_read_barrier(client, leader, min(timeout, MAX_READ_SECONDS))
+                seconds = min(timeout, MAX_READ_SECONDS) if read_only else timeout
+                return client.call_connected(leader, method, request, seconds)
+            except grpc.aio.AioRpcError as error:
                 code, details = error.code(), error.details()
         if code in REJECTION_CODES:
             raise CommandError(f"refused: {details}")
         description = f"{leader}: {code.name}: {details}"
         if not read_only:
             raise CommandError(f"{description}; check `raftstorage member list` before retrying")
-        if code is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > deadline:
+        if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
             raise CommandError(description)
         time.sleep(POLL_SECONDS)
+
+
+def _pass_read_barrier(client: StatusClient, leader: str, timeout: float) -> None:
+    """Wait until a majority has confirmed that the node has every commit. Raises AioRpcError."""
+    try:
+        client.call_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), timeout)
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in REJECTION_CODES:  # a release without named databases does not have this call
+            raise
 
 
 def list_members(addresses: Sequence[str], timeout: float) -> pb.MembersReply:

@@ -2,49 +2,52 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterator, Sequence
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
+import grpc.aio
 from raftstorage.node.diagnostics.status import (
     NodeStatus,
+    has_quorum,
     leader_of,
 )
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.addresses import is_embedded
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.transport.admin_channels import WRONG_NODE, AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
     CommandAccess,
-    command_channels,
-    describe_rpc_error,
+    resolve_access,
 )
-from raftstorage.proto.transport.forwarder import ReportedMember, find_forwarders, member_channel
+from raftstorage.proto.transport.tls import Access
+from raftstorage.proto.util.event_loop import call_outside_loop
 
 #: How long a command waits for each node when it only needs a list of the databases.
 STATUS_TIMEOUT_SECONDS = 2.0
 
 NO_PATH = "UNAVAILABLE: its address does not lead to it from this machine, and no node relays to it"
 
-# Reconnect quickly to a restarted node. gRPC's default backoff grows to two minutes.
-CHANNEL_OPTIONS = [
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1000),
-    ("grpc.max_reconnect_backoff_ms", 200),
-    ("grpc.enable_http_proxy", 0),
-]
+#: How soon `wait` connects again to a node that refused the connection.
+RECONNECT_SECONDS = 0.05
+#: How many more connections a poll opens to a given address, while the nodes that it has reached show no quorum.
+MAX_RESAMPLES = 8
 
-#: Matches the boilerplate that gRPC puts before the operating system's error message.
-_PREAMBLE = re.compile(
-    r"^failed to connect to all addresses; last error: UNKNOWN: (.*: Failed to connect to remote host: )?"
-)
+#: Matches the boilerplate before the operating system's error message.
+_PREAMBLE = re.compile(r"^failed to connect to all addresses; last error: UNKNOWN: (\S+:\d+: )?")
+
+T = TypeVar("T")
+Query = Callable[[Sequence[str]], list[NodeStatus]]
 
 
 class StatusClient:
@@ -59,10 +62,14 @@ class StatusClient:
         self.members: dict[str, ReportedMember] = {}
         #: The addresses whose latest channel uses a relay.
         self.relayed: set[str] = set()
+        #: The members' addresses whose latest channel leads to another node.
+        self.misdirected: set[str] = set()
         self._database = database
         self._access = access
         self._addresses = dict.fromkeys(addresses)
-        self._channels: dict[str, grpc.Channel] = {}
+        self._channels: dict[str, AdminChannel] = {}
+        self._runner: asyncio.Runner | None = None  # its loop runs only during a call
+        self._lock = threading.Lock()
 
     def add(self, address: str) -> None:
         """Add a node to the set that is queried by default."""
@@ -75,17 +82,32 @@ class StatusClient:
         self.close()
 
     def close(self) -> None:
-        for channel in self._channels.values():
-            channel.close()
+        with self._lock:
+            runner, self._runner = self._runner, None
+            if runner is not None:
+                call_outside_loop(partial(runner.run, self._close_channels(list(self._channels))))
+                call_outside_loop(runner.close)
 
-    def take_channel(self, address: str) -> grpc.Channel:
-        """Return a channel to `address`, which the caller must close.
+    def disconnect(self, addresses: Sequence[str]) -> None:
+        """Close the connections to `addresses`. A load balancer may send the next connection to another node."""
+        self._run(self._close_channels(addresses))
 
-        It is the channel of the last query, if any, because a load balancer may send a new one to another node.
-        Raises grpc.RpcError if there was no such query, and no path leads to the member that was reported.
+    async def _close_channels(self, addresses: Sequence[str]) -> None:
+        for address in addresses:
+            if (channel := self._channels.pop(address, None)) is not None:
+                await channel.resources.aclose()
+
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+        with self._lock:
+            self._runner = self._runner or asyncio.Runner(loop_factory=asyncio.new_event_loop)
+            return call_outside_loop(partial(self._runner.run, work))
+
+    def call_connected(self, address: str, method: str, request: Any, timeout: float) -> Any:
+        """Call an Admin method once, on the node that has answered the last query of `address`.
+
+        Raises grpc.aio.AioRpcError.
         """
-        channel = self._channels.pop(address, None)
-        return channel or member_channel(address, self.members.get(address), CHANNEL_OPTIONS, self._access)
+        return self._run(getattr(self._channels[address].stub, method)(request, timeout=timeout))
 
     def query(
         self,
@@ -96,12 +118,12 @@ class StatusClient:
         activity: bool = False,
         databases: bool = False,
     ) -> list[NodeStatus]:
-        """Return the status of every node, or of the nodes at `addresses`, in order and within `timeout` seconds.
+        """Return the status of every node, or of the nodes at `addresses`, in order.
 
-        With `wait`, nodes that refuse the connection are retried until the timeout. With `activity`, the responses
-        include recent rates, latencies and events, and with `databases` all databases. A node's failure is
-        reported in its NodeStatus, not raised. A node that only other nodes can reach is queried through a relay,
-        which may take longer.
+        `timeout` limits each round trip. With `wait`, nodes that refuse the connection are retried for that long.
+        With `activity`, the responses include recent rates, latencies and events, and with `databases` all
+        databases. A node's failure is reported in its NodeStatus, not raised. A node that only other nodes can
+        reach is queried through a relay.
 
         Raises CommandError if the nodes do not have the database that this client was created for.
         """
@@ -130,26 +152,53 @@ class StatusClient:
         self, method: str, request: Any, timeout: float, addresses: Sequence[str], *, wait: bool = False
     ) -> dict[str, Any]:
         """Call an Admin method on each node. Returns by address the response, or a NodeStatus with the error."""
-        closed = [address for address in addresses if address not in self._channels]
-        # If no path leads to a member, its channel is direct, so that the query shows what is at its address.
-        forwarded = find_forwarders(
-            {a: self.members[a] for a in closed if a in self.members}, self._access, timeout
-        )
-        self.relayed = self.relayed - {*closed} | {*forwarded}
-        self._channels |= command_channels(closed, CHANNEL_OPTIONS, self._access, timeout, forwarded)
-        calls = {}
-        for address in addresses:
-            stub = admin_pb2_grpc.AdminStub(self._channels[address])  # type: ignore[no-untyped-call]
-            calls[address] = getattr(stub, method).future(request, timeout=timeout, wait_for_ready=wait)
-        answers: dict[str, Any] = {}
-        for address, call in calls.items():
+        access = resolve_access(self._access)
+
+        async def call_all() -> dict[str, Any]:
+            nodes = list(dict.fromkeys(addresses))
+            until = time.monotonic() + (timeout if wait else 0.0)
+            calls = (self._call_node(each, access, method, request, timeout, until) for each in nodes)
+            return dict(zip(nodes, await asyncio.gather(*calls), strict=True))
+
+        return self._run(call_all())
+
+    async def _call_node(
+        self, address: str, access: Access | None, method: str, request: Any, seconds: float, retry_until: float
+    ) -> Any:
+        while True:
+            was_open = address in self._channels
             try:
-                answers[address] = call.result()
-            except grpc.RpcError as error:
-                answers[address] = error_status(error, address, self._access)
+                if not was_open:
+                    self._channels[address] = await self._connect(address, access, seconds)
+                    if self._channels[address].is_relayed:
+                        self.relayed.add(address)
+                return await getattr(self._channels[address].stub, method)(request, timeout=seconds)
+            except grpc.aio.AioRpcError as error:
                 # Drop the channel, because a restarted pod has a new IP address under the same name.
-                self._channels.pop(address).close()
-        return answers
+                await self._close_channels([address])
+                is_lost = error.code() is grpc.StatusCode.UNAVAILABLE
+                # A connection that has died since the last poll says nothing about its address.
+                if (
+                    was_open
+                    and method == "Status"
+                    and (is_lost or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED)
+                ):
+                    continue
+                if not is_lost or time.monotonic() >= retry_until:
+                    return error_status(error, address)
+            await asyncio.sleep(RECONNECT_SECONDS)
+
+    async def _connect(self, address: str, access: Access | None, seconds: float) -> AdminChannel:
+        self.relayed.discard(address)
+        self.misdirected.discard(address)
+        try:
+            return await open_admin_channel({address: self.members.get(address)}, access, seconds)
+        except grpc.aio.AioRpcError as error:
+            if not (error.details() or "").endswith(WRONG_NODE):
+                raise
+        # No path leads to the member, so let the query show what is at its address.
+        self.misdirected.add(address)
+        return await open_admin_channel({address: None}, access, seconds)
 
 
 def _list_members(statuses: Sequence[NodeStatus]) -> dict[str, ReportedMember]:
@@ -215,11 +264,11 @@ class ClusterPoller:
     def poll(self, timeout: float, *, activity: bool = False) -> list[NodeStatus]:
         """Return the status of each member, waiting `timeout` seconds for each. See `StatusClient.query`."""
         query = partial(self._client.query, timeout, activity=activity, databases=not self.database)
-        statuses = query()
-        while named := find_unqueried_members(statuses):
-            for address in named:
-                self._client.add(address)
-            statuses += query(named)
+        statuses = self._discover(query(), query)
+        if not has_quorum(statuses) and (better := self._resample(statuses, query)) is not None:
+            # What the first node knew of the other members may be outdated, so query the silent members again.
+            kept = [each for each in statuses if each.reply is not None or each.address in self._given]
+            statuses = self._discover([better if each.address == better.address else each for each in kept], query)
         if all(status.reply is None for status in statuses):
             return statuses
         leader = leader_of(statuses)
@@ -243,6 +292,32 @@ class ClusterPoller:
             return asked_for or status.has_exited or leader is None or not member.connected
 
         return [status for status in statuses if matters(status)]
+
+    def _discover(self, statuses: list[NodeStatus], query: Query) -> list[NodeStatus]:
+        """Return `statuses`, and the statuses of all other members that the nodes report."""
+        while named := find_unqueried_members(statuses):
+            for address in named:
+                self._client.add(address)
+            statuses = statuses + query(named)
+        return statuses
+
+    def _resample(self, statuses: Sequence[NodeStatus], query: Query) -> NodeStatus | None:
+        """Return the status of another node behind a given address that knows a leader, or None.
+
+        The first connection may have reached a node that is cut off from the cluster.
+        """
+        seen = {each.reply.node_id for each in statuses if each.reply is not None}
+        advertised = {peer.address for _, peer in iter_peers(statuses)}
+        shared = {each.address for each in statuses if each.reply is not None} - advertised
+        for address in [each for each in self._given if each in shared]:
+            for _ in range(MAX_RESAMPLES):
+                self._client.disconnect([address])
+                (status,) = query([address])
+                if status.reply is None:
+                    break
+                if status.reply.leader_id and status.reply.node_id not in seen:
+                    return status
+        return None
 
     def call(self, method: str, request: Any, timeout: float, addresses: Sequence[str]) -> dict[str, Any]:
         """Call an Admin method on nodes that the last poll found. See `StatusClient.call`."""
@@ -273,9 +348,6 @@ def find_unqueried_members(statuses: Sequence[NodeStatus], *, leaders: bool = Fa
     return [address for address in dict.fromkeys(named) if address and address not in queried]
 
 
-def error_status(error: grpc.RpcError, address: str, access: CommandAccess) -> NodeStatus:
-    code, details = getattr(error, "code", None), getattr(error, "details", None)
-    if not callable(code) or not callable(details):
-        return NodeStatus(address, None, repr(error))
-    status, reason = describe_rpc_error(error, address, access)
-    return NodeStatus(address, None, f"{status.name}: {_PREAMBLE.sub('', reason)}", status in ACCESS_DENIED_CODES)
+def error_status(error: grpc.aio.AioRpcError, address: str) -> NodeStatus:
+    code, reason = error.code(), _PREAMBLE.sub("", error.details() or "")
+    return NodeStatus(address, None, f"{code.name}: {reason}", code in ACCESS_DENIED_CODES)

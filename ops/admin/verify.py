@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-import threading
+import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
-from raftstorage.node.diagnostics.status import leader_of
-from raftstorage.ops.admin.members import list_members
-from raftstorage.ops.admin.polling import CHANNEL_OPTIONS, ClusterPoller, StatusClient, error_status
+import grpc.aio
+from raftstorage.ops.admin.members import call_leader, list_members
+from raftstorage.ops.admin.polling import ClusterPoller, StatusClient, error_status
 from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import admin_pb2_grpc
-from raftstorage.proto.transport.channels import CommandAccess, describe_rpc_error
-from raftstorage.proto.transport.forwarder import ReportedMember, member_channel
+from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
+from raftstorage.proto.transport.channels import CommandAccess, resolve_access
+from raftstorage.proto.transport.client_calls import rpc_error
+from raftstorage.proto.transport.tls import Access
 
 #: The delay before retrying a node that lags or is packing.
 RETRY_SECONDS = 0.5
@@ -25,6 +28,10 @@ RETRY_SECONDS = 0.5
 UNREACHABLE_SECONDS = 3.0
 #: When a progress report is this late and the node responds on a new connection, the old connection is replaced.
 OVERDUE_SECONDS = 4.0
+#: A node that was only stalled reports on the old connection within this time of responding on a new one.
+STALL_GRACE_SECONDS = 1.0
+#: How often the caller's `progress` is called.
+PROGRESS_SECONDS = 0.2
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.CANCELLED)
 
 
@@ -74,7 +81,7 @@ def verify(
     """
     members = list_members(addresses, min(timeout, 30.0)).members
     # Query the status even if `tid` is given, because older nodes would ignore the name of the database.
-    last = _last_tid(addresses, database, timeout)
+    last = _read_last_tid(addresses, database, timeout)
     known = dict.fromkeys([*addresses, *(member.address for member in members)])
     nodes = []
     for member in members:
@@ -116,102 +123,98 @@ def _verify_nodes(
     progress: Callable[[Sequence[NodeResult]], object],
     access: CommandAccess = None,
 ) -> VerifyResult:
-    threads = [
-        threading.Thread(target=_verify_node, args=(node, request, timeout, access), daemon=True) for node in nodes
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        while thread.is_alive():
-            thread.join(0.2)
+    credentials = resolve_access(access)
+
+    async def verify_all() -> None:
+        done = asyncio.gather(*(_verify_node(node, request, timeout, credentials) for node in nodes))
+        while not done.done():
+            await asyncio.wait({done}, timeout=PROGRESS_SECONDS)
             progress(nodes)
+        await done
+
+    asyncio.run(verify_all())
     return VerifyResult(request.tid, nodes, _compare_digests(nodes))
 
 
-def _last_tid(addresses: Sequence[str], database: str, timeout: float) -> bytes:
-    with StatusClient(addresses, database=database) as client:
-        leader = leader_of(client.query(min(timeout, 5.0)))
-        if leader is not None and leader.reply is not None:
-            return leader.reply.last_tid
-        found = [status.reply.last_tid for status in client.query(min(timeout, 5.0)) if status.reply is not None]
-    if not found:
-        raise CommandError("no node responds")
-    return max(found)
+def _read_last_tid(addresses: Sequence[str], database: str, timeout: float) -> bytes:
+    """Return the last tid of the leader, which includes every commit that was acknowledged before this call."""
+    if not is_default_name(database):
+        with StatusClient(addresses, database=database) as client:
+            client.query(min(timeout, 5.0))  # raises if there is no such database, or the nodes ignore its name
+    request = pb.StatusRequest(database=database)
+    reply: pb.StatusReply = call_leader(addresses, min(timeout, 30.0), "Status", request, read_only=True)
+    return reply.last_tid
 
 
-def _verify_node(
-    node: NodeResult, request: pb.VerifyRequest, timeout: float, access: CommandAccess = None
-) -> None:
+async def _verify_node(node: NodeResult, request: pb.VerifyRequest, seconds: float, access: Access | None) -> None:
     """Verify one node, and store the result in `node`. Retries while the node lags, packs or restarts."""
-    unreachable_at = time.monotonic() + min(timeout, UNREACHABLE_SECONDS)
-    pause, overdue = threading.Event(), OVERDUE_SECONDS
-    while problem := _probe(node, access):
-        if time.monotonic() > unreachable_at:
-            node.error = problem
-            return
-        pause.wait(RETRY_SECONDS)
-    deadline = time.monotonic() + timeout
+    deadline = time.monotonic() + min(seconds, UNREACHABLE_SECONDS)  # extended once the node has responded
+    overdue, has_responded = OVERDUE_SECONDS, False
     while True:
         try:
-            for report in _stream_reports(node, request, timeout, overdue, access):
-                node.report = report
-                node.problems += report.problems
-                node.error = ""
-                deadline = time.monotonic() + timeout
+            channel = await _connect(node, access)
+            if not has_responded:
+                has_responded, deadline = True, time.monotonic() + seconds
+            async with channel.resources, aclosing(channel.stub.Verify(request)) as reports:
+                while (report := await _read_report(node, reports, seconds, overdue, access)) is not None:
+                    node.report = report
+                    node.problems += report.problems
+                    node.error = ""
+                    deadline = time.monotonic() + seconds
             return
-        except grpc.RpcError as error:
-            code, details = describe_rpc_error(error, node.address, access)
-            node.error = str(details) if code is grpc.StatusCode.FAILED_PRECONDITION else f"{code.name}: {details}"
+        except grpc.aio.AioRpcError as error:
+            code = error.code()
+            is_refused = code is grpc.StatusCode.FAILED_PRECONDITION
+            node.error = str(error.details()) if is_refused else error_status(error, node.address).error
             node.problems.clear()
             node.report = pb.VerifyReport()
             if code is grpc.StatusCode.CANCELLED:
                 overdue *= 2  # the node may just report slowly
             if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
                 return
-        pause.wait(RETRY_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS)
 
 
-def _stream_reports(
-    node: NodeResult, request: pb.VerifyRequest, timeout: float, overdue: float, access: CommandAccess
-) -> Iterator[pb.VerifyReport]:
-    """Yield a node's progress reports.
+async def _connect(node: NodeResult, access: Access | None) -> AdminChannel:
+    return await open_admin_channel({node.address: node.member}, access, UNREACHABLE_SECONDS)
 
-    Raises grpc.RpcError after `timeout` seconds without a report, or after `overdue` seconds if the node responds
-    on a new connection.
+
+async def _read_report(
+    node: NodeResult,
+    reports: AsyncIterator[pb.VerifyReport],
+    seconds: float,
+    overdue: float,
+    access: Access | None,
+) -> pb.VerifyReport | None:
+    """Return a node's next progress report, or None after the last.
+
+    Raises AioRpcError after `seconds` without a report, or after `overdue` seconds if the node responds on
+    a new connection.
     """
-    with member_channel(node.address, node.member, CHANNEL_OPTIONS, access) as channel:
-        call = admin_pb2_grpc.AdminStub(channel).Verify(request)  # type: ignore[no-untyped-call]
-        reported_at, ended = time.monotonic(), threading.Event()
 
-        def cancel_when_dead() -> None:
-            silent_since = 0.0  # the `reported_at` after which the node has responded on a new connection
-            while not ended.wait(min(1.0, timeout)):
-                since = reported_at
-                if silent_since == since or time.monotonic() - since > timeout:
-                    call.cancel()
-                    return
-                if time.monotonic() - since > overdue and not _probe(node, access):
-                    silent_since = since
+    async def read() -> pb.VerifyReport | None:
+        return await anext(reports, None)
 
-        threading.Thread(target=cancel_when_dead, daemon=True).start()
-        try:
-            for report in call:
-                reported_at = time.monotonic()
-                yield report
-        finally:
-            ended.set()
+    async def detect_dead_connection() -> None:
+        await asyncio.sleep(overdue)
+        while True:
+            with suppress(grpc.aio.AioRpcError):
+                await (await _connect(node, access)).resources.aclose()
+                break
+            await asyncio.sleep(RETRY_SECONDS)
+        await asyncio.sleep(STALL_GRACE_SECONDS)
 
-
-def _probe(node: NodeResult, access: CommandAccess) -> str:
-    """Return why a node does not respond on a new connection, or "" if it does."""
+    reading = asyncio.create_task(read())
+    tasks = [reading, asyncio.create_task(detect_dead_connection())]
     try:
-        with member_channel(node.address, node.member, CHANNEL_OPTIONS, access) as channel:
-            stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-            stub.Identify(pb.IdentifyRequest(), timeout=UNREACHABLE_SECONDS)
-    except grpc.RpcError as error:
-        if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # an embedded node responds with this code
-            return error_status(error, node.address, access).error
-    return ""
+        await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if not reading.done():
+            raise rpc_error("the node sent no progress report in time", grpc.StatusCode.CANCELLED)
+        return reading.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
 
 
 def _compare_digests(nodes: Sequence[NodeResult]) -> list[str]:

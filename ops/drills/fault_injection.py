@@ -16,13 +16,13 @@ import runpy
 import socket
 import sys
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, ParamSpec
 
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport import dialing
-from raftstorage.proto.transport.dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress
+from raftstorage.proto.transport.dialing import SocketAddress
 from raftstorage.proto.util import files
 
 P = ParamSpec("P")
@@ -58,8 +58,8 @@ def with_full_disk(statvfs: Callable[P, os.statvfs_result], fault: Path) -> Call
     return full
 
 
-def proxy_dialer(proxy: str) -> Callable[..., Coroutine[Any, Any, tuple[socket.socket, SocketAddress] | None]]:
-    """Return a replacement for `dial_first` that connects through the HTTP proxy at `proxy`."""
+def proxy_dialer(proxy: str) -> Callable[..., Coroutine[Any, Any, socket.socket]]:
+    """Return a replacement for `dialing.dial` that connects through the HTTP proxy at `proxy`."""
     host, port = split_address(proxy)
 
     async def dial(address: SocketAddress) -> socket.socket:
@@ -79,25 +79,14 @@ def proxy_dialer(proxy: str) -> Callable[..., Coroutine[Any, Any, tuple[socket.s
             raise
         return dialled
 
-    async def dial_first(
-        candidates: Callable[[], Sequence[SocketAddress]], failures: dict[SocketAddress, OSError]
-    ) -> tuple[socket.socket, SocketAddress] | None:
-        for address in [each for each in candidates() if each not in failures]:
-            try:
-                async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                    return await dial(address), address
-            except OSError as error:
-                failures[address] = error
-        return None
-
-    return dial_first
+    return dial
 
 
 def install_faults(faults: Path, proxy: str) -> None:
     """Monkey-patch the functions that a node uses to sync files, check free disk space and open connections."""
     files.sync = with_slow_disk(files.sync, faults / SLOW)
     os.statvfs = with_full_disk(os.statvfs, faults / FULL)
-    dialing.dial_first = proxy_dialer(proxy)
+    dialing.dial = proxy_dialer(proxy)
 
 
 if __name__ == "__main__":

@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import grpc
 from raftstorage.ops.admin import pack
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.drills.checker import analyse, longest_gap
 from raftstorage.ops.drills.local import LocalSite, describe_exit
 from raftstorage.ops.drills.soak_metrics import Sampler
@@ -36,10 +36,8 @@ from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError, require_node
 from raftstorage.ops.output.progress import track_count
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto import storage_pb2 as storage_pb
 from raftstorage.proto.tids import seconds_to_tid
-from raftstorage.proto.transport.channels import command_channel
 from raftstorage.proto.util.text import format_count, format_size
 
 _COMMITS_AFTER_FAULT = 20  # commits that must be acknowledged between two faults
@@ -131,12 +129,11 @@ class KillAction(Action):
 
     def _transfer_leadership(self, context: SoakContext, leader: int) -> int:
         """Transfer leadership to another node, and return the index of the leader afterwards."""
-        with command_channel(context.cluster.address(leader)) as channel:
-            stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-            try:
-                stub.TransferLeader(pb.TransferLeaderRequest(), timeout=10)
-            except grpc.RpcError:
-                return leader  # the transfer did not finish in time, so kill a follower instead
+        address = context.cluster.address(leader)
+        with StatusClient([address]) as client:
+            response = client.call("TransferLeader", pb.TransferLeaderRequest(), 10, [address])[address]
+        if not isinstance(response, pb.TransferLeaderReply):
+            return leader  # the transfer did not finish in time, so kill a follower instead
         context.record_fault("leadership handed over")
         return context.cluster.leader(timeout=PROGRESS_TIMEOUT_SECONDS)
 

@@ -93,8 +93,6 @@ class Connection(asyncio.Protocol):
         #: Why the connection is closed, or None while it is open.
         self.close_error: Exception | None = None
         self.paused = False  # the transport's write buffer is full
-        #: True once the peer has sent any data.
-        self.has_received = False
         #: When the connection was established, on the loop's clock.
         self.opened_at = 0.0
         #: The connection to the relay that carries this connection's bytes, or None if this connection is direct.
@@ -114,7 +112,6 @@ class Connection(asyncio.Protocol):
         self.flush()
 
     def data_received(self, data: bytes) -> None:
-        self.has_received = True
         stream = self.http2.receive_single_message(data)
         if stream is not None:
             stream.call.on_message(data[MESSAGE_OFFSET:])

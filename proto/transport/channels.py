@@ -16,9 +16,10 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import grpc
@@ -30,14 +31,26 @@ from raftstorage.proto.util.threads import get_unpatched, shared_future, start_t
 
 from . import dialing
 from .calls import EOF, Connection
-from .client_calls import Channel, ClientCall, Endpoint, connect, rpc_error, start_connection
-from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress, ip_hint
+from .client_calls import (
+    Channel,
+    ClientCall,
+    ClosedEarly,
+    Endpoint,
+    choose_error,
+    connect,
+    rpc_error,
+    start_connection,
+)
+from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first, ip_hint
 from .relay import RELAY_METHOD, Route, splice
 from .sockets import close_after_fork
 from .tls import TLS_VARIABLE, VALIDITY_ERRORS, Access, TlsError, TlsFiles, client_access, diagnose_own_certificate
 
 #: The timeout of a connection that only probes a server's TLS setup.
 PROBE_TIMEOUT_SECONDS = 1.0
+#: How long a session waits for a relay before it overlaps another attempt. Each attempt takes two connections of
+#: a healthy node, and all clients search for a failed member at once. Commands are few, and do not wait this long.
+RELAY_REDIAL_SECONDS = 1.0
 #: Maps fragments of gRPC and OpenSSL error messages to explanations.
 _SERVER_TLS_ERRORS = {
     "certificate has expired": "the node's certificate has expired",
@@ -142,6 +155,8 @@ class _Lookup(NamedTuple):
 #: Lookups whose result no connection attempt has used yet, keyed by process id, host and address family. The
 #: process id is needed because threads do not survive a fork.
 _pending_lookups: dict[tuple[int, str, int], _Lookup] = {}
+#: The order in which the latest dial tried the IP addresses of a host:port that has several.
+_rotations: dict[str, list[SocketAddress]] = {}
 
 
 #: The prefix of gRPC's error message for an address that it cannot connect to.
@@ -157,6 +172,13 @@ SOCKET_NAME = "socket"
 MAX_MESSAGE_BYTES = 512 << 20
 
 
+class _Limits(NamedTuple):
+    dns_seconds: float = DNS_TIMEOUT_SECONDS
+    step_seconds: float = CONNECT_TIMEOUT_SECONDS
+    message_bytes: int = MAX_MESSAGE_BYTES
+    relay_redial_seconds: float = RELAY_REDIAL_SECONDS
+
+
 @asynccontextmanager
 async def open_stream(
     address: str | Route, method: str, parse: Callable[[bytes], Any], access: Access | None = None
@@ -165,7 +187,7 @@ async def open_stream(
 
     `parse` deserializes the responses. Raises the same errors as `open_channel`.
     """
-    async with _open_connection(address, access, DNS_TIMEOUT_SECONDS, MAX_MESSAGE_BYTES) as (connection, endpoint):
+    async with _open_connection(address, access, _Limits()) as (connection, endpoint):
         yield ClientCall(connection, endpoint, method, parse)
 
 
@@ -176,88 +198,119 @@ async def open_channel(
     *,
     dns_timeout: float = DNS_TIMEOUT_SECONDS,
     max_message_bytes: int = MAX_MESSAGE_BYTES,
+    step_seconds: float = CONNECT_TIMEOUT_SECONDS,
 ) -> AsyncIterator[Channel]:
     """Open a channel to `address` (host:port) on a new connection, because an existing connection may be dead.
 
     `access` holds the TLS credentials; with None, the connection is in plain text. `max_message_bytes` limits the
-    size of a response. With a `Route`, the connection goes through a relay.
+    size of a response. With a `Route`, the connection goes through a relay. Each step of connecting may take
+    `step_seconds`.
 
     Raises grpc.aio.AioRpcError. Its code is UNAVAILABLE if the name does not resolve within `dns_timeout` seconds
     or a TLS file cannot be used, and UNAUTHENTICATED if either side rejects the other's certificate.
     """
-    async with _open_connection(address, access, dns_timeout, max_message_bytes) as (connection, endpoint):
-        yield Channel(connection, endpoint)
-
-
-@asynccontextmanager
-async def open_relay(route: Route, access: Access | None) -> AsyncIterator[ClientCall]:
-    """Start a Relay call, and wait until the relay has connected to the member. Raises as `open_channel` does."""
-    async with open_stream(route.relay, RELAY_METHOD, pb.RelayChunk.FromString, access) as call:
-        call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                is_connected = await call.read() is not EOF
-        except TimeoutError:
-            is_connected = False
-        if not is_connected:
-            raise rpc_error(f"{route.relay} did not connect to node {route.node_id} in time")
-        yield call
+    limits = _Limits(dns_timeout, step_seconds, max_message_bytes, relay_redial_seconds=0.0)
+    async with _open_connection(address, access, limits) as opened:
+        yield Channel(*opened)
 
 
 async def dial_address(address: str) -> socket.socket:
-    """Return a non-blocking TCP socket that is connected to host:port. Raises OSError on failure."""
+    """Return a non-blocking TCP socket that is connected to host:port. Raises OSError on failure.
+
+    This is for a relay, whose caller completes the handshake, and dials again if the member does not respond.
+    """
     try:
         candidates = await _find_candidates(address, DNS_TIMEOUT_SECONDS)
     except grpc.aio.AioRpcError as error:
         raise OSError(error.details()) from error
-    failures: dict[SocketAddress, OSError] = {}
-    if (connected := await dialing.dial_first(candidates, failures)) is None:
-        raise next(iter(failures.values()), OSError("no address to connect to"))
-    return connected[0]
+
+    async def handshake(attempt: Attempt[SocketAddress, socket.socket]) -> socket.socket:
+        attempt.start_step(CONNECT_TIMEOUT_SECONDS, RELAY_REDIAL_SECONDS)
+        return attempt.resources.enter_context(await dialing.dial(attempt.way))
+
+    failures: dict[SocketAddress, Exception] = {}
+    with suppress(NoConnection):
+        return (await dial_first(candidates, handshake, failures)).result
+    raise choose_error(failures)
 
 
 def _open_connection(
-    address: str | Route, access: Access | None, dns_timeout: float, max_message_bytes: int
+    address: str | Route, access: Access | None, limits: _Limits
 ) -> AbstractAsyncContextManager[tuple[Connection, Endpoint]]:
     if isinstance(address, Route):
-        return _open_relayed_connection(address, access, max_message_bytes)
-    return _open_direct_connection(address, access, dns_timeout, max_message_bytes)
+        return _open_relayed_connection(address, access, limits)
+    return _open_direct_connection(address, access, limits)
+
+
+class _RelayFailed(Exception):
+    """The relay did not get through to the member. Another node behind the relay's address may."""
 
 
 @asynccontextmanager
 async def _open_relayed_connection(
-    route: Route, access: Access | None, max_message_bytes: int
+    route: Route, access: Access | None, limits: _Limits
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
-    async with open_relay(route, access) as call:
-        tls = None if access is None else (access.context, _server_name(access, route.address))
-        try:
-            near, far = socket.socketpair()
-        except OSError as error:
-            raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
-        for each in (near, far):
-            close_after_fork(each)
-            each.setblocking(False)
-        copying = asyncio.create_task(splice(far, call))
-        try:
-            try:
-                connection = await start_connection(near, tls, max_message_bytes)
-            except (OSError, TlsError) as error:
-                details = getattr(error, "verify_message", "") or str(error) or "no TLS handshake"
-                raise rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
-            connection.carrier = call.connection
-            try:
-                yield connection, call.endpoint._replace(authority=route.address, tls=tls)
-            finally:
-                connection.abort(ConnectionError("the connection is no longer needed"))
-        finally:
-            copying.cancel()
-            await asyncio.wait({copying})
+    failures: dict[Route, Exception] = {}
+    handshake = partial(_connect_through_relay, access, limits)
+    try:
+        won = await dial_first(
+            lambda: [route], handshake, failures, may_differ=lambda e: isinstance(e, _RelayFailed)
+        )
+    except NoConnection:
+        if isinstance(error := failures[route], TimeoutError):
+            raise rpc_error(f"cannot connect to node {route.node_id}: {error}") from None
+        raise (rpc_error(str(error)) if isinstance(error, _RelayFailed) else error) from None
+    async with won.resources:
+        yield won.result
+
+
+async def _connect_through_relay(
+    access: Access | None, limits: _Limits, attempt: Attempt[Route, tuple[Connection, Endpoint]]
+) -> tuple[Connection, Endpoint]:
+    route, resources = attempt.way, attempt.resources
+    attempt.start_nested_dial()
+    to_relay = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
+    call = ClientCall(*await resources.enter_async_context(to_relay), RELAY_METHOD, pb.RelayChunk.FromString)
+    attempt.start_step(limits.step_seconds, limits.relay_redial_seconds)
+    call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
+    try:
+        if await call.read() is EOF:
+            raise _RelayFailed(f"{route.relay} did not connect to node {route.node_id}")
+    except grpc.aio.AioRpcError as error:
+        if error.code() is grpc.StatusCode.UNAVAILABLE:
+            raise _RelayFailed(error.details()) from error
+        raise
+    tls = None if access is None else (access.context, _server_name(access, route.address))
+    try:
+        near, far = socket.socketpair()
+    except OSError as error:
+        raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
+    for each in (near, far):
+        close_after_fork(each)
+        each.setblocking(False)
+    resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, call)))
+    try:
+        start_step = partial(attempt.start_step, limits.step_seconds, limits.relay_redial_seconds)
+        connection = await start_connection(near, tls, limits.message_bytes, start_step)
+    except ClosedEarly as error:
+        raise _RelayFailed(f"cannot connect to node {route.node_id}: the connection was closed") from error
+    except (OSError, TlsError) as error:
+        details = getattr(error, "verify_message", "") or str(error) or "no TLS handshake"
+        raise rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
+    resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
+    connection.carrier = call.connection
+    return connection, call.endpoint._replace(authority=route.address, tls=tls)
+
+
+async def _stop_copying(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.wait({task})
 
 
 async def _find_candidates(address: str, dns_timeout: float) -> Callable[[], list[SocketAddress]]:
     """Resolve `address`, and return a function that lists its IP addresses and its current IP hint."""
     try:
-        addresses = await _resolve_address(address, dns_timeout)
+        addresses = _rotate(address, await _resolve_address(address, dns_timeout))
     except grpc.aio.AioRpcError:
         if not ip_hint(address):
             raise
@@ -270,33 +323,47 @@ async def _find_candidates(address: str, dns_timeout: float) -> Callable[[], lis
     return candidates
 
 
+def _rotate(address: str, resolved: list[SocketAddress]) -> list[SocketAddress]:
+    """Return the IP addresses of the preferred family first, starting with another address at each call.
+
+    A node that completes handshakes may still be cut off from the cluster, so the next connection to its name must
+    be able to reach another node.
+    """
+    preferred = [each for each in resolved if (":" in each[0]) == (":" in resolved[0][0])]
+    if len(preferred) < 2:
+        return resolved
+    # The resolver may rotate its answers, too, so count through them in the order of the first answer.
+    order = _rotations.get(address, [])
+    order = [*order[1:], order[0]] if set(order) == set(preferred) else preferred
+    _rotations[address] = order
+    return [*order, *resolved[len(preferred) :]]
+
+
 @asynccontextmanager
 async def _open_direct_connection(
-    address: str, access: Access | None, dns_timeout: float, max_message_bytes: int
+    address: str, access: Access | None, limits: _Limits
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
-    candidates = await _find_candidates(address, dns_timeout)
+    candidates = await _find_candidates(address, limits.dns_seconds)
     if access is not None and access.allow_plaintext and await speaks_tls(candidates()) is False:
         access = None
     tls = None if access is None else (access.context, _server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
-        connection, ip_and_port = await connect(candidates, tls, max_message_bytes)
+        connection, ip_and_port = await connect(candidates, tls, limits.message_bytes, limits.step_seconds)
     except TlsError as error:
         raise rpc_error(str(error)) from error
     except ssl.SSLError as error:
         details = getattr(error, "verify_message", "") or error.reason or str(error)
         raise await explain_connect_error(rpc_error(f"{CONNECT_FAILED}: {details}"), address, access) from error
+    except ClosedEarly as error:
+        # The handshake can appear complete on this side before the node has verified the client's certificate.
+        raise await explain_connect_error(
+            rpc_error(f"{CONNECT_FAILED}: {error.strerror}"), address, access
+        ) from error
     except OSError as error:
         raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
     try:
         yield connection, Endpoint(ip_and_port, address, metadata, tls)
-    except grpc.aio.AioRpcError as error:
-        if connection.has_received or error.code() is not grpc.StatusCode.UNAVAILABLE:
-            raise
-        # The handshake can appear complete on this side before the node has verified the client's certificate.
-        raise await explain_connect_error(
-            rpc_error(f"{CONNECT_FAILED}: Socket closed"), address, access
-        ) from error
     finally:
         connection.abort(ConnectionError("the connection is no longer needed"))
 
@@ -348,62 +415,6 @@ async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
 CommandAccess: TypeAlias = Access | Literal[False] | None
 
 
-def describe_rpc_error(error: Any, address: str, access: CommandAccess = None) -> tuple[grpc.StatusCode, str]:
-    """Return the status code and message of a command's failed call, with TLS failures explained."""
-    code, details = error.code(), error.details() or ""
-    if not details.startswith("failed to connect"):
-        return code, details
-    better = asyncio.run(explain_connect_error(rpc_error(details, code), address, resolve_access(access)))
-    return better.code(), better.details() or ""
-
-
-def command_channel(
-    address: str, options: Sequence[tuple[str, Any]] = (), access: CommandAccess = None
-) -> grpc.Channel:
-    """Open a blocking gRPC channel for a command. Raises TlsError if the TLS files cannot be used."""
-    return command_channels([address], options, access)[address]
-
-
-def command_channels(
-    addresses: Sequence[str],
-    options: Sequence[tuple[str, Any]] = (),
-    access: CommandAccess = None,
-    dns_timeout: float = DNS_TIMEOUT_SECONDS,
-    forwarded: Mapping[str, str] | None = None,
-) -> dict[str, grpc.Channel]:
-    """Resolve each address, and open a blocking gRPC channel to it.
-
-    `dns_timeout` applies to all lookups together. A name that does not resolve in time is passed to gRPC, which
-    reports the error. `forwarded` has the gRPC targets of the addresses that are not connected to directly. Raises
-    TlsError if the TLS files cannot be used.
-    """
-    resolved_access = resolve_access(access)
-    targets = {address: target for address, target in (forwarded or {}).items() if target}
-    if direct := [address for address in addresses if address not in targets]:
-        targets.update(zip(direct, asyncio.run(_resolve_targets(direct, dns_timeout)), strict=True))
-    opened = {}
-    for address, target in targets.items():
-        authority = "localhost" if address.startswith(UNIX_PREFIX) else address
-        # Channels would otherwise share a connection, so a new channel could get a connection that is dead.
-        given = [*options, ("grpc.default_authority", authority), ("grpc.use_local_subchannel_pool", 1)]
-        opened[address] = (
-            grpc.insecure_channel(target, options=given)
-            if resolved_access is None
-            else grpc.secure_channel(
-                target, resolved_access.credentials(), options=[*given, *resolved_access.options()]
-            )
-        )
-    return opened
-
-
-async def _resolve_targets(addresses: Sequence[str], dns_timeout: float) -> list[str]:
-    """Resolve addresses to gRPC targets concurrently. An address that does not resolve is returned unchanged."""
-    found = await asyncio.gather(
-        *(_resolve_target(each, dns_timeout) for each in addresses), return_exceptions=True
-    )
-    return [each if isinstance(each, str) else name for name, each in zip(addresses, found, strict=True)]
-
-
 def resolve_access(access: CommandAccess) -> Access | None:
     """Return the credentials that `access` selects, or None for plain text."""
     return client_access() if access is None else access or None
@@ -423,17 +434,6 @@ async def _resolve_address(address: str, dns_timeout: float) -> list[tuple[str, 
     if isinstance(numbers, Exception):
         numbers = await _resolve_host(host, dns_timeout)
     return [(number, int(port)) for number in numbers]
-
-
-async def _resolve_target(address: str, dns_timeout: float) -> str:
-    """Resolve `address`, and return it as a gRPC target."""
-    if address.startswith(UNIX_PREFIX):
-        return address
-    addresses = await _resolve_address(address, dns_timeout)
-    if any(":" in number for number, _ in addresses):  # a target has one address family, so map IPv4 to IPv6
-        written = ((number if ":" in number else f"::ffff:{number}", port) for number, port in addresses)
-        return "ipv6:" + ",".join(f"[{number}]:{port}" for number, port in written)
-    return "ipv4:" + ",".join(f"{number}:{port}" for number, port in addresses)
 
 
 async def _resolve_host(host: str, dns_timeout: float) -> list[str]:

@@ -8,7 +8,8 @@ import os
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
@@ -16,7 +17,7 @@ import grpc.aio
 
 from . import dialing
 from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
-from .dialing import CONNECT_TIMEOUT_SECONDS, SocketAddress
+from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
 from .http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
@@ -177,53 +178,100 @@ class Channel:
                 yield response
         except TimeoutError:
             raise rpc_error("the node did not respond in time", grpc.StatusCode.DEADLINE_EXCEEDED) from None
+        except asyncio.InvalidStateError as error:
+            raise rpc_error(str(error)) from None
         finally:
             call.cancel()
 
 
+class ClosedEarly(ConnectionError):
+    """The other end accepted the connection, and closed it before it sent a frame.
+
+    A node does that if it rejects the caller's TLS setup, and a load balancer if the backend is down.
+    """
+
+
+class _ClientConnection(Connection):
+    """A connection whose `responded` is set when the server has sent data or has closed the connection."""
+
+    def __init__(self, max_message_bytes: int) -> None:
+        super().__init__(Http2Connection(is_server=False, max_message_bytes=max_message_bytes))
+        self.responded = asyncio.Event()
+
+    def on_buffered(self, size: int) -> None:
+        self.responded.set()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)
+        self.responded.set()
+
+
 async def connect(
-    candidates: Callable[[], Sequence[SocketAddress]], tls: TlsConfig | None, max_message_bytes: int
+    candidates: Callable[[], Sequence[SocketAddress]],
+    tls: TlsConfig | None,
+    max_message_bytes: int,
+    step_seconds: float = CONNECT_TIMEOUT_SECONDS,
 ) -> tuple[Connection, SocketAddress]:
-    """Connect to the first reachable (IP address, port), and return the connection and that address.
+    """Connect to the first (IP address, port) at which a server responds. Return the connection and that address.
 
     See `dial_first` for `candidates`. `max_message_bytes` limits the size of a response.
 
-    Raises OSError if no server is reachable or the handshake fails, and TlsError if the TLS files cannot be used.
+    Raises OSError if no server responds or the handshake fails, and TlsError if the TLS files cannot be used.
     """
     if tls is not None:
         tls[0]()  # report unusable files even if no server is reachable
-    failures: dict[SocketAddress, OSError] = {}
-    while (connected := await dialing.dial_first(candidates, failures)) is not None:
-        sock, address = connected
-        try:
-            return await start_connection(sock, tls, max_message_bytes), address
-        except OSError as error:  # includes TimeoutError
-            failures[address] = error
+
+    async def handshake(attempt: Attempt[SocketAddress, Connection]) -> Connection:
+        start_step = partial(attempt.start_step, step_seconds)
+        start_step()
+        connection = await start_connection(await dialing.dial(attempt.way), tls, max_message_bytes, start_step)
+        attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
+        return connection
+
+    failures: dict[SocketAddress, Exception] = {}
+    with suppress(NoConnection):
+        won = await dial_first(candidates, handshake, failures, may_differ=lambda e: isinstance(e, ClosedEarly))
+        return won.result, won.way
+    raise choose_error(failures)
+
+
+def choose_error(failures: dict[SocketAddress, Exception]) -> Exception:
+    """Return the error that says most about why no address could be connected to."""
     if not failures:
-        raise OSError(errno.EADDRNOTAVAIL, "no address to connect to")
-    # A failed TLS handshake says more about the cause than an address that is unreachable.
+        return OSError(errno.EADDRNOTAVAIL, "no address to connect to")
     for failure in failures.values():
-        if isinstance(failure, ssl.SSLError):
-            raise failure
+        if isinstance(failure, ssl.SSLError | ClosedEarly) or not isinstance(failure, OSError):
+            return failure
     (host, port), failure = failures.popitem()
-    code = failure.errno or errno.ETIMEDOUT
-    raise ConnectionError(code, f"{host}:{port}: {os.strerror(code)}")
+    code = getattr(failure, "errno", None)
+    return ConnectionError(code or errno.ETIMEDOUT, f"{host}:{port}: {os.strerror(code) if code else failure}")
 
 
-async def start_connection(sock: socket.socket, tls: TlsConfig | None, max_message_bytes: int) -> Connection:
-    """Start TLS, if any, and HTTP/2 on a connected socket. Closes the socket, and raises OSError, on failure."""
-    loop = asyncio.get_running_loop()
+async def start_connection(
+    sock: socket.socket, tls: TlsConfig | None, max_message_bytes: int, start_step: Callable[[], None]
+) -> Connection:
+    """Start TLS, if any, and HTTP/2 on a connected socket, and wait for the server's first frame.
+
+    The kernel of a hung node still accepts connections, so only that frame shows that the server runs. It calls
+    `start_step` before each round trip. Closes the socket, and raises OSError, on failure.
+    """
+    loop, connection = asyncio.get_running_loop(), _ClientConnection(max_message_bytes)
     create: Any = loop.create_unix_connection if sock.family == socket.AF_UNIX else loop.create_connection
+    start_step()
     try:
         tls_options: dict[str, Any] = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
-        async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-            _, connection = await create(
-                lambda: Connection(Http2Connection(is_server=False, max_message_bytes=max_message_bytes)),
-                sock=sock,
-                **tls_options,
-            )
-    except BaseException:
+        await create(lambda: connection, sock=sock, **tls_options)
+    except BaseException as error:
         sock.close()
+        if isinstance(error, ConnectionError):
+            raise ClosedEarly(errno.ECONNRESET, "Socket closed") from error
         raise
-    started: Connection = connection
-    return started
+    start_step()
+    try:
+        await connection.responded.wait()
+    except BaseException:
+        connection.abort(ConnectionError("the connection is no longer needed"))
+        raise
+    if connection.close_error is not None:
+        raise ClosedEarly(errno.ECONNRESET, "Socket closed")
+    return connection

@@ -1,7 +1,11 @@
-"""Opens a TCP connection to a node whose host name may resolve to dead or outdated IP addresses.
+"""The dialer, through which clients, commands, jobs, relays and peers connect to a node.
 
-Attempts to connect overlap, as in Happy Eyeballs (RFC 8305), so an address that drops packets causes only a short
-delay.
+Each connection to an address may reach another node, or a hung one. So only a completed handshake counts, and its
+connection is the one that is used. Attempts overlap, as in Happy Eyeballs (RFC 8305): across addresses and routes,
+and also on one address, because a load balancer may send the next connection to another backend.
+
+A time limit applies to each step of a handshake, and does not count time in which this process could not run. A
+distant link or a busy machine therefore makes a dial slow, but does not make it fail.
 
 A node that restarts with a new IP address, as a Kubernetes pod does, is unreachable by name until DNS caches
 expire. Such a node reports its IP address (`--advertise-ip`), and the other nodes forward this *IP hint* to their
@@ -16,24 +20,27 @@ import ipaddress
 import math
 import os
 import socket
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import ExitStack
-from typing import Any, TypeVar
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from typing import Generic, TypeVar
 
 from .sockets import socket_for
 
 T = TypeVar("T")
+#: A way to a node: an IP address, a host name or a route through a relay.
+W = TypeVar("W", bound=Hashable)
 
 #: An IP address and a port, or the path of a Unix socket and 0.
 SocketAddress = tuple[str, int]
 
-#: How long an address may take to accept a connection. The TLS handshake has the same timeout.
+#: How long each step of connecting may take: TCP, TLS, the node's first frame, and a relay's answer.
 CONNECT_TIMEOUT_SECONDS = 3.0
-#: How long an attempt runs before the next address is tried concurrently.
+#: How long an attempt runs before the next attempt starts.
 ATTEMPT_DELAY_SECONDS = 0.25
-#: A silent address is tried again with a new socket after this time. A load balancer sends all retransmissions of
-#: one socket to the same backend, even if that backend is gone.
-REDIAL_SECONDS = 1.0
+#: The attempts that one dial makes on one way, and how many of them may fail with an error. If a load balancer
+#: chooses at random among three backends, all attempts reach the same hung backend in one of 6,561 dials.
+MAX_ATTEMPTS_PER_WAY, MAX_FAILURES_PER_WAY = 8, 4
 #: The maximum number of IP hints in a process. The oldest hint is dropped first.
 MAX_IP_HINTS = 1024
 _MAX_ADDRESS_LENGTH = 300
@@ -67,107 +74,178 @@ def ip_hint(address: str) -> str:
     return _ip_hints.get(address, "")
 
 
-async def dial(address: SocketAddress) -> socket.socket:
-    """Return a non-blocking socket connected to `address`. Raises OSError on failure."""
-    failures: dict[SocketAddress, OSError] = {}
-    if (connected := await dial_first(lambda: [address], failures)) is None:
-        raise failures[address]
-    return connected[0]
+class Attempt(Generic[W, T]):
+    """One connection in the making, on one of the ways that `dial_first` was given."""
+
+    #: What the handshake returned. It is set only on the attempt that `dial_first` returns.
+    result: T
+
+    def __init__(self, way: W, clock: Callable[[], float]) -> None:
+        self.way = way
+        #: Closes the connection. The caller of `dial_first` must exit it.
+        self.resources = AsyncExitStack()
+        self.steps = 0
+        self.step_seconds = self.redial_seconds = math.inf
+        self.step_started = clock()
+        self._clock = clock
+
+    def start_step(self, seconds: float, redial_seconds: float = 0.0) -> None:
+        """Start a step that should take one round trip, and fails after `seconds`.
+
+        If the step takes longer than `redial_seconds`, and at least ATTEMPT_DELAY_SECONDS, another attempt starts
+        on the same way.
+        """
+        self.steps += 1
+        self.step_seconds, self.step_started = seconds, self._clock()
+        self.redial_seconds = max(redial_seconds, ATTEMPT_DELAY_SECONDS)
+
+    def start_nested_dial(self) -> None:
+        """Start a step that dials, and so limits and repeats its own attempts."""
+        self.start_step(math.inf, math.inf)
+
+
+class NoConnection(Exception):
+    """Every way has failed. The `failures` that `dial_first` was given have the reasons."""
 
 
 async def dial_first(
-    candidates: Callable[[], Sequence[SocketAddress]], failures: dict[SocketAddress, OSError]
-) -> tuple[socket.socket, SocketAddress] | None:
-    """Return a non-blocking socket connected to the first address that accepts, and that address.
+    ways: Callable[[], Sequence[W]],
+    handshake: Callable[[Attempt[W, T]], Awaitable[T]],
+    failures: dict[W, Exception],
+    *,
+    may_differ: Callable[[Exception], bool] = lambda error: False,
+) -> Attempt[W, T]:
+    """Return the first attempt whose handshake succeeds, with its connection open. Closes all other attempts.
 
-    `candidates` returns the addresses in order of preference. It is called repeatedly, so that a new IP hint takes
-    effect during the wait. Addresses in `failures` are skipped, and each new failure is added. Returns None when
-    all addresses have failed.
+    Args:
+        ways: Returns the addresses or routes, in order of preference. It is called repeatedly, so that a new IP
+            hint takes effect during the wait.
+        handshake: Connects, and waits until the other end has answered. It announces each step to its `Attempt`,
+            and registers what it opens with `Attempt.resources`.
+        failures: Receives the error of each way that has failed. A step that took too long is a TimeoutError.
+        may_differ: Returns whether another connection on the same way might not have this error.
+
+    Raises:
+        NoConnection: All ways have failed.
+    """
+    return await _Dialer(ways, handshake, failures, may_differ).run()
+
+
+class _Dialer(Generic[W, T]):
+    """The state of one call of `dial_first`."""
+
+    def __init__(
+        self,
+        ways: Callable[[], Sequence[W]],
+        handshake: Callable[[Attempt[W, T]], Awaitable[T]],
+        failures: dict[W, Exception],
+        may_differ: Callable[[Exception], bool],
+    ) -> None:
+        self._ways, self._handshake, self._failures = ways, handshake, failures
+        self._may_differ = may_differ
+        self._loop = asyncio.get_running_loop()
+        self._changed = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._running: dict[Attempt[W, T], asyncio.Task[None]] = {}
+        self._started: Counter[W] = Counter()
+        self._failed: Counter[W] = Counter()
+        self._winner: Attempt[W, T] | None = None
+        self._is_decided = False
+        self._elapsed, self._ticked_at = 0.0, self._loop.time()
+
+    def _clock(self) -> float:
+        """Return the seconds since the start, without the time in which this process could not run."""
+        return self._elapsed + min(self._loop.time() - self._ticked_at, ATTEMPT_DELAY_SECONDS)
+
+    async def run(self) -> Attempt[W, T]:
+        try:
+            try:
+                while self._winner is None:
+                    await self._tick()
+            finally:
+                self._is_decided = True
+                for attempt in list(self._running):
+                    self._running.pop(attempt).cancel()
+                if unfinished := [task for task in self._tasks if not task.done()]:
+                    await asyncio.wait(unfinished)
+        except BaseException:
+            if self._winner is not None:
+                await self._winner.resources.aclose()
+            raise
+        return self._winner
+
+    async def _tick(self) -> None:
+        """End the attempts that are overdue, start at most one attempt, and wait for a result or the next tick."""
+        self._elapsed, self._ticked_at = self._clock(), self._loop.time()
+        self._expire()
+        usable = [way for way in self._ways() if way not in self._failures]
+        if not self._running and all(self._started[way] >= MAX_ATTEMPTS_PER_WAY for way in usable):
+            for way in usable:  # each of its attempts was cancelled from within
+                self._failures[way] = ConnectionAbortedError(errno.ECONNABORTED, "the connection was closed")
+            raise NoConnection
+        if due := [way for way in usable if self._is_due(way)]:
+            attempt: Attempt[W, T] = Attempt(min(due, key=self._started.__getitem__), self._clock)
+            self._started[attempt.way] += 1
+            self._running[attempt] = self._loop.create_task(self._run_attempt(attempt))
+            self._tasks.append(self._running[attempt])
+        self._changed.clear()
+        timer = self._loop.call_later(ATTEMPT_DELAY_SECONDS, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            timer.cancel()
+
+    def _is_due(self, way: W) -> bool:
+        # An attempt starts just after a tick, so its silence is rounded to the nearest tick.
+        now = self._elapsed + ATTEMPT_DELAY_SECONDS / 2
+        return self._started[way] < MAX_ATTEMPTS_PER_WAY and all(
+            now - each.step_started >= each.redial_seconds for each in self._running if each.way == way
+        )
+
+    def _expire(self) -> None:
+        """Give up on each way with an overdue step. Only its attempts that have come further continue."""
+        for late in [each for each in self._running if self._elapsed - each.step_started >= each.step_seconds]:
+            self._failures.setdefault(late.way, TimeoutError(f"no response in {late.step_seconds:g} s"))
+            for attempt in [each for each in self._running if each.way == late.way and each.steps <= late.steps]:
+                self._running.pop(attempt).cancel()
+
+    async def _run_attempt(self, attempt: Attempt[W, T]) -> None:
+        way = attempt.way
+        try:
+            async with attempt.resources:
+                attempt.result = await self._handshake(attempt)
+                if not self._is_decided:
+                    self._is_decided, self._winner = True, attempt
+                    attempt.resources = attempt.resources.pop_all()
+        except Exception as error:
+            self._failed[way] += 1
+            is_last = self._failed[way] >= MAX_FAILURES_PER_WAY or self._started[way] >= MAX_ATTEMPTS_PER_WAY
+            if is_last or not self._may_differ(error):
+                self._failures.setdefault(way, error)
+        finally:
+            if self._running.pop(attempt, None) is not None:
+                self._changed.set()
+
+
+async def dial(address: SocketAddress) -> socket.socket:
+    """Return a non-blocking socket connected to `address`, without a time limit. Raises OSError on failure.
 
     This avoids `loop.sock_connect`, because uvloop resolves even numeric addresses in threads that never exit.
     """
     loop = asyncio.get_running_loop()
-    pending: dict[socket.socket, SocketAddress] = {}
-    starts: dict[SocketAddress, list[float]] = {}  # the start times of the attempts for each address
-    writable: list[socket.socket] = []
-    changed = asyncio.Event()
-
-    def on_writable(sock: socket.socket) -> None:
-        loop.remove_writer(sock)
-        writable.append(sock)
-        changed.set()
-
-    def last_start(address: SocketAddress) -> float:
-        return starts[address][-1] if address in starts else -math.inf
-
-    try:
-        while True:
-            changed.clear()
-            while writable:
-                sock = writable.pop(0)
-                if not (code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-                    return sock, pending.pop(sock)
-                failures[pending[sock]] = OSError(code, os.strerror(code))
-            now = loop.time()
-            for address, times in starts.items():
-                if now - times[0] >= CONNECT_TIMEOUT_SECONDS:
-                    failures.setdefault(address, OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
-            if not (remaining := [each for each in candidates() if each not in failures]):
-                return None
-            address = min(remaining, key=last_start)
-            if now - last_start(address) >= REDIAL_SECONDS:
-                starts.setdefault(address, []).append(now)
-                try:
-                    sock, is_connected = _start_connecting(address)
-                except OSError as error:
-                    failures[address] = error
-                    continue
-                if is_connected:
-                    return sock, address
-                pending[sock] = address
-                loop.add_writer(sock, on_writable, sock)
-            timer = loop.call_later(ATTEMPT_DELAY_SECONDS, changed.set)
-            try:
-                await changed.wait()
-            finally:
-                timer.cancel()
-    finally:
-        for sock in pending:
-            loop.remove_writer(sock)
-            sock.close()
-
-
-async def race(paths: Sequence[T], probe: Callable[[T], Coroutine[Any, Any, bool]], seconds: float) -> T | None:
-    """Return the first path whose probe succeeds within `seconds`, or None. Earlier paths get a head start."""
-    loop = asyncio.get_running_loop()
-    deadline, untried = loop.time() + seconds, list(paths)
-    running: dict[asyncio.Task[bool], T] = {}
-    try:
-        while (untried or running) and (left := deadline - loop.time()) > 0:
-            if untried:
-                running[loop.create_task(probe(untried[0]))] = untried[0]
-                del untried[0]
-            wait = min(left, ATTEMPT_DELAY_SECONDS) if untried else left
-            await asyncio.wait(running, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
-            for task in [each for each in running if each.done()]:
-                path = running.pop(task)
-                if not task.cancelled() and task.result():
-                    return path
-        return None
-    finally:
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
-
-
-def _start_connecting(address: SocketAddress) -> tuple[socket.socket, bool]:
-    """Start a non-blocking connect. Return the socket, and whether it is already connected. Raises OSError."""
     sock, where = socket_for(address)
     with ExitStack() as on_failure:
         on_failure.callback(sock.close)
         sock.setblocking(False)
-        code = sock.connect_ex(where)
-        if code not in (0, errno.EINPROGRESS):
+        if (code := sock.connect_ex(where)) == errno.EINPROGRESS:
+            writable = asyncio.Event()
+            loop.add_writer(sock, writable.set)
+            try:
+                await writable.wait()
+            finally:
+                loop.remove_writer(sock)
+            code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code:
             raise OSError(code, os.strerror(code))
         on_failure.pop_all()
-    return sock, code == 0
+    return sock

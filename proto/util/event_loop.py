@@ -12,10 +12,12 @@ import selectors
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import TypeVarTuple, Unpack
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar, TypeVarTuple, Unpack
 
 from .threads import get_unpatched, is_gevent_patched, native_lock
 
+T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
@@ -184,3 +186,15 @@ def new_event_loop(allow_inline: bool = False) -> asyncio.AbstractEventLoop:
         selector = get_unpatched("selectors", "DefaultSelector")
         return asyncio.new_event_loop() if selector is None else asyncio.SelectorEventLoop(selector())
     return uvloop.new_event_loop()
+
+
+def call_outside_loop(function: Callable[[], T]) -> T:
+    """Call a blocking function that runs its own event loop, in another thread if this thread runs a loop."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(function).result()
+    return function()

@@ -139,12 +139,11 @@ class GatedNodes(Nodes):
 @contextmanager
 def start_gated_nodes(directory: Path, **options: Any) -> Iterator[GatedNodes]:
     """Start the nodes. Their side of the network is a mock, which translates the advertised ports."""
-    dial_first = dialing.dial_first
+    dial = dialing.dial
 
-    def translate(candidates: Callable[[], list[tuple[str, int]]], failures: dict[Any, OSError]) -> Any:
-        nat = _NAT.get() or {}
-        return dial_first(lambda: [(host, nat.get(port, port)) for host, port in candidates()], failures)
+    def translate(address: tuple[str, int]) -> Any:
+        return dial((address[0], (_NAT.get() or {}).get(address[1], address[1])))
 
-    with mock.patch.object(dialing, "dial_first", translate), closing(GatedNodes(directory, **options)) as nodes:
+    with mock.patch.object(dialing, "dial", translate), closing(GatedNodes(directory, **options)) as nodes:
         nodes.wait_for_features()
         yield nodes

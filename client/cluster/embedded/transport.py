@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,9 +17,10 @@ from raftstorage.client.errors import ClusterError, DirectoryInUse, EmbeddedErro
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Flow, Step
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport.relay import Route
 
 from ..loop import Result, Waiter
-from ..paths import Dial, Stream
+from ..paths import Dial, OpenSession, Stream
 from ..replicas import CHECK_INTERVAL_SECONDS, Replicas
 from ..runner import FlowRunner
 from ..session import EOF, Connection, ConnectionOwner
@@ -164,6 +165,14 @@ class LocalConnection(Connection):
         finally:
             self.stream = None
             self._on_closed()
+
+    async def _open_session(self, path: str | Route) -> OpenSession:
+        """Open one session in this task, because a `LocalStream` delivers events as soon as its Hello is read."""
+        async with AsyncExitStack() as resources, asyncio.timeout(None) as limit:
+            session = await self._create_search(checks_packets=False).open(
+                path, resources, lambda: limit.reschedule(self._loop.time() + self._handshake_timeout)
+            )
+            return session._replace(resources=resources.pop_all())
 
     def check(self, now: float, *, is_needed: bool = False) -> None:
         """See `Connection.check`. An in-process node needs no liveness probe."""

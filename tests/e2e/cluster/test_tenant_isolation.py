@@ -23,11 +23,12 @@ from raftstorage.ops.catalog import COMMANDS
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import RPC_ROLES
-from raftstorage.proto.transport.channels import SESSION_KEY, command_channel
+from raftstorage.proto.transport.channels import SESSION_KEY
 from raftstorage.proto.transport.tls import client_access
 from raftstorage.proto.util.splice import field_pieces
 
 from tests.support.bad_messages import ESCAPE, UNKNOWN_CONTENT, BadMessages
+from tests.support.channels import command_channel
 from tests.support.commands import ForkedCluster, run_command
 from tests.support.wire import TIMEOUT_SECONDS, WireSession, commit
 

@@ -14,8 +14,9 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.proto import PROTOCOL_VERSION, admin_pb2_grpc, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.transport.channels import CommandAccess, command_channel
+from raftstorage.proto.transport.channels import CommandAccess
 
+from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
 
 

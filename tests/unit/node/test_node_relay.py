@@ -22,6 +22,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify
 from raftstorage.ops.admin.members import change_members, list_members
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.ops.tier.ownership import Ownership
@@ -30,13 +31,14 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.auth import new_token
 from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.transport.calls import EOF
-from raftstorage.proto.transport.channels import open_channel, open_relay, open_stream
+from raftstorage.proto.transport.channels import open_channel, open_stream
 from raftstorage.proto.transport.http2 import PREFACE
 from raftstorage.proto.transport.relay import MAX_CHUNK_BYTES, RELAY_METHOD, Route
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from ZODB.blob import Blob
 
 from tests.support.certificates import Authority
+from tests.support.channels import open_relay
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 from tests.support.gated_cluster import start_gated_nodes
 from tests.support.in_process import SECONDS
@@ -198,7 +200,7 @@ def test_the_return_to_a_direct_connection_waits_for_a_vote(secured, wait_for):
             step(manager.get())
         nodes.set_mode("open")
         relayed = db.storage.cluster._replicas.connections[nodes.members[leader]]
-        wait_for(lambda: relayed._is_direct_usable, "a response on the direct path")
+        wait_for(lambda: relayed._direct, "a response on the direct path")
         assert relay_to_leader(db)
         connection.tpc_finish(manager.get())
         wait_for(lambda: relay_to_leader(db) == "", "the direct connection")
@@ -481,3 +483,14 @@ def test_the_relays_to_a_removed_member_end(tmp_path):
 
         nodes.run(remove())
         assert refusal(nodes, route, None)[0] == "NOT_FOUND"
+
+
+def test_the_blocking_admin_clients_work_inside_a_running_event_loop(secured):
+    """`LocalCluster` queries its nodes this way, and an application's asynchronous tests call it."""
+
+    async def query():
+        with StatusClient(secured.nodes.addresses.split(","), secured.access) as client:
+            roles = sorted(each.reply.role for each in client.query(SECONDS))
+        return roles, len(Catalog(secured.nodes.addresses, secured.access, SECONDS).list().databases)
+
+    assert asyncio.run(query()) == (["follower", "follower", "leader"], 2)

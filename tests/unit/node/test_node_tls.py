@@ -31,7 +31,7 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from raftstorage.proto.auth import new_token
 from raftstorage.proto.storage_pb2 import Abort, Request, Transaction, Vote
-from raftstorage.proto.transport.channels import SESSION_KEY, command_channel
+from raftstorage.proto.transport.channels import SESSION_KEY
 from raftstorage.proto.transport.client_calls import Endpoint
 from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
@@ -39,6 +39,7 @@ from ZODB.POSException import ReadOnlyError, StorageError
 
 from tests.e2e.nodes import ALIVE, serving
 from tests.support.certificates import Authority
+from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
 
 

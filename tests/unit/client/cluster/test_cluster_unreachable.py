@@ -93,10 +93,9 @@ def test_error_names_the_nodes_that_were_needed() -> None:
 
 
 def test_connection_error_gives_a_reason_for_each_address(
-    cluster: Any, names: FakeResolver, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
+    cluster: Any, names: FakeResolver, wait_for: Callable[..., Any]
 ) -> None:
     names.known = {("nobody", V4): [], ("nobody", V6): []}
-    monkeypatch.setattr(session, "HANDSHAKE_TIMEOUT_SECONDS", 1.0)
     closed, other = cluster.nodes[1].address, cluster.nodes[2].address
     cluster.stop(1)
     cluster.nodes[2].protocol_range = (8, 9)
@@ -105,7 +104,7 @@ def test_connection_error_gives_a_reason_for_each_address(
         causes = {
             "nobody:1": "cannot resolve nobody: Name or service not known",
             closed: "Connection refused",
-            silent: "no response in 1 s",
+            silent: "no response in 3 s",
             other: "I speak (8, 9)",
         }
         storage = ClientStorage(",".join(causes), wait=False, wait_timeout=0.1)

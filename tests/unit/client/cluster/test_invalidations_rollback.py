@@ -311,7 +311,7 @@ def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, epoch: int) 
         replicas.resume(tid_of(20), "")
         replicas.cluster_id = "id"
         replicas.start()
-        await stream.requests.get()
+        replicas.connections["a:1"].after_tid = await stream.requests.get()
         welcome = pb.Welcome(protocol_version=1, cluster_id="id", last_tid=tid_of(30), packed=tid_of(30))
         welcome.common_tid = common
         replicas.on_connected(replicas.connections["a:1"], welcome)

@@ -85,7 +85,7 @@ from raftstorage.proto.transport import channels
 from raftstorage.proto.util import event_loop, threads
 
 def look_up():
-    print(event_loop.new_event_loop().run_until_complete(channels._resolve_target("localhost:1", 20.0)))
+    print(event_loop.new_event_loop().run_until_complete(channels._resolve_address("localhost:1", 20.0)))
 
 awake = threads.GeventKeepAlive()
 threads.start_thread(look_up, "loop").join()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from raftstorage.ops.admin import verify as module
 from raftstorage.ops.admin.verify import NodeResult, VerifyResult
@@ -54,7 +56,7 @@ def test_one_failed_node_fails_the_verification(reason: str) -> None:
 def test_an_unreachable_node_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "UNREACHABLE_SECONDS", 0.1)
     node = NodeResult(4, "127.0.0.1:1")
-    module._verify_node(node, pb.VerifyRequest(), timeout=3600)
+    asyncio.run(module._verify_node(node, pb.VerifyRequest(), 3600, None))
     assert "refused" in node.error
 
 

@@ -19,7 +19,8 @@ SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 
 
 def target(address: str, dns_timeout: float = 30.0) -> str:
-    return asyncio.run(channels._resolve_target(address, dns_timeout))
+    resolved = asyncio.run(channels._resolve_address(address, dns_timeout))
+    return ",".join(f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}" for ip, port in resolved)
 
 
 def resolution_error(address: str, dns_timeout: float = 30.0) -> str:
@@ -56,9 +57,9 @@ def test_a_name_is_resolved_by_the_system_and_stays_the_authority(names: FakeRes
 @pytest.mark.parametrize(
     ("v4", "v6", "expected"),
     [
-        (["10.0.0.1", "10.0.0.2"], [], "ipv4:10.0.0.1:7441,10.0.0.2:7441"),
-        ([], ["fd00::1"], "ipv6:[fd00::1]:7441"),
-        (["10.0.0.1"], ["fd00::1"], "ipv6:[::ffff:10.0.0.1]:7441,[fd00::1]:7441"),
+        (["10.0.0.1", "10.0.0.2"], [], "10.0.0.1:7441,10.0.0.2:7441"),
+        ([], ["fd00::1"], "[fd00::1]:7441"),
+        (["10.0.0.1"], ["fd00::1"], "10.0.0.1:7441,[fd00::1]:7441"),
     ],
 )
 def test_all_addresses_of_a_name_are_tried(
@@ -69,9 +70,9 @@ def test_all_addresses_of_a_name_are_tried(
 
 
 def test_ip_addresses_are_not_resolved(names: FakeResolver) -> None:
-    assert target("127.0.0.1:7441") == "ipv4:127.0.0.1:7441"
-    assert target("[::1]:7441") == "ipv6:[::1]:7441"
-    assert target("[fe80::1%1]:7441") == "ipv6:[fe80::1%251]:7441"
+    assert target("127.0.0.1:7441") == "127.0.0.1:7441"
+    assert target("[::1]:7441") == "[::1]:7441"
+    assert target("[fe80::1%1]:7441") == "[fe80::1%251]:7441"
     assert not names.queries
 
 
@@ -79,13 +80,13 @@ def test_each_attempt_resolves_again_or_uses_a_late_result(
     names: FakeResolver, wait_for: Callable[..., Any]
 ) -> None:
     names.known = {("pod", V4): ["10.0.0.1"]}
-    assert target("pod:1") == "ipv4:10.0.0.1:1"
+    assert target("pod:1") == "10.0.0.1:1"
     names.known = {("pod", V4): ["10.0.0.2"], ("pod", V6): ["fd00::2"]}
     names.unblocked.set()
     wait_for(
         lambda: all(each.future.done() for each in channels._pending_lookups.values()), "the late DNS response"
     )
-    assert target("pod:1") == "ipv6:[::ffff:10.0.0.2]:1,[fd00::2]:1"
+    assert target("pod:1") == "10.0.0.2:1,[fd00::2]:1"
     assert sorted(names.queries) == [("pod", V4), ("pod", V4), ("pod", V6)]
     assert not channels._pending_lookups
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
 import pytest
-from raftstorage.proto.transport.channels import command_channel, describe_rpc_error
+from raftstorage.proto.transport.admin_channels import open_admin_channel
 from raftstorage.proto.transport.tls import TlsFiles, client_access
 
 from tests.support.certificates import Authority
@@ -34,10 +35,8 @@ def test_an_expired_ca_is_distinguished_from_an_unknown_ca(
     server.start()
     try:
         access = client_access(client.issue(tmp_path / "client", "writer", trusts=trusts))
-        with command_channel(address, (), access) as channel, pytest.raises(grpc.RpcError) as refused:
-            channel.unary_unary("/any/Call")(b"", timeout=60)
-        assert (
-            message.replace("DIR", f"{tmp_path}/client") in describe_rpc_error(refused.value, address, access)[1]
-        )
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            asyncio.run(open_admin_channel({address: None}, access, 60))
+        assert message.replace("DIR", f"{tmp_path}/client") in str(refused.value.details())
     finally:
         server.stop(None).wait()

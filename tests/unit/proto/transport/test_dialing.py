@@ -1,17 +1,27 @@
-"""Connecting to a name whose addresses are dead or outdated."""
+"""The dialer: overlapping attempts, time limits per step, and names with dead, hung or outdated addresses."""
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
+import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 
+import grpc
 import pytest
-from raftstorage.proto.transport import dialing
+from raftstorage.proto.transport import channels, dialing
 from raftstorage.proto.transport.channels import open_stream
-from raftstorage.proto.transport.dialing import SocketAddress, dial_first, ip_hint, record_ip_hint
+from raftstorage.proto.transport.client_calls import connect
+from raftstorage.proto.transport.dialing import (
+    Attempt,
+    NoConnection,
+    SocketAddress,
+    dial_first,
+    ip_hint,
+    record_ip_hint,
+)
 
 from tests.support.dns import V4, V6, FakeResolver
 
@@ -20,13 +30,18 @@ from tests.support.dns import V4, V6, FakeResolver
 def _isolate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialing, "_ip_hints", {})
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 0.01)
-    monkeypatch.setattr(dialing, "CONNECT_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(channels, "_rotations", {})
 
 
 @pytest.fixture
 def live() -> Iterator[SocketAddress]:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        yield server.getsockname()
+    """A gRPC server on 127.0.0.1 and 127.0.0.3."""
+    server = grpc.server(ThreadPoolExecutor(1))
+    port = server.add_insecure_port("127.0.0.1:0")
+    server.add_insecure_port(f"127.0.0.3:{port}")
+    server.start()
+    yield "127.0.0.1", port
+    server.stop(None).wait()
 
 
 @pytest.fixture
@@ -38,45 +53,123 @@ def silent() -> Iterator[SocketAddress]:
         yield server.getsockname()
 
 
-def first(*rounds: list[SocketAddress]) -> tuple[SocketAddress | None, dict[SocketAddress, OSError]]:
-    """Dial with the given candidates in each round. Return the address that connected, and the failures."""
-    remaining, failures = list(rounds), {}
-    found = asyncio.run(dial_first(lambda: remaining.pop(0) if len(remaining) > 1 else remaining[0], failures))
-    if found is None:
-        return None, failures
-    found[0].close()
-    return found[1], failures
+def first(*rounds: list[SocketAddress]) -> SocketAddress:
+    """Connect with the given candidates in each round, and return the address that responded."""
+    remaining = list(rounds)
+
+    async def work() -> SocketAddress:
+        connection, address = await connect(
+            lambda: remaining.pop(0) if len(remaining) > 1 else remaining[0], None, 1 << 20, 60.0
+        )
+        connection.abort(ConnectionError())
+        return address
+
+    return asyncio.run(work())
 
 
 def test_next_address_is_tried_before_a_silent_address_times_out(
     silent: SocketAddress, live: SocketAddress
 ) -> None:
-    assert first([silent, live]) == (live, {})
+    assert first([silent, live]) == live
+
+
+def test_an_accepted_connection_does_not_count_until_the_server_responds(live: SocketAddress) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        assert first([hung.getsockname(), live]) == live
 
 
 def test_address_that_appears_during_the_wait_is_tried(silent: SocketAddress, live: SocketAddress) -> None:
-    assert first([silent], [silent], [silent, live]) == (live, {})
+    assert first([silent], [silent], [silent, live]) == live
 
 
-def test_silent_address_is_tried_with_new_sockets_until_it_times_out(
-    silent: SocketAddress, monkeypatch: pytest.MonkeyPatch
+def test_connections_to_a_name_take_its_addresses_in_turn(
+    names: FakeResolver, live: SocketAddress, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sockets: list[socket.socket] = []
-    original = dialing.socket_for
+    monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)
+    names.known = {("node", V4): ["127.0.0.1", "127.0.0.3"], ("node", V6): []}
 
-    def socket_for(address: SocketAddress) -> tuple[socket.socket, SocketAddress]:
-        if address != silent:  # a client in another thread of this process
-            return original(address)
-        sockets.append(socket.socket())
-        if len(sockets) == 3:
-            monkeypatch.setattr(dialing, "CONNECT_TIMEOUT_SECONDS", 0.0)
-        return sockets[-1], address
+    async def reach() -> str:
+        async with open_stream(f"node:{live[1]}", "/service/method", bytes) as call:
+            return call.endpoint.address[0]
 
-    monkeypatch.setattr(dialing, "REDIAL_SECONDS", 0.0)
-    monkeypatch.setattr(dialing, "socket_for", socket_for)
-    connected, failures = first([silent])
-    assert (connected, failures[silent].errno) == (None, errno.ETIMEDOUT)
-    assert [each.fileno() for each in sockets] == [-1, -1, -1]
+    assert [asyncio.run(reach()) for _ in range(3)] == ["127.0.0.1", "127.0.0.3", "127.0.0.1"]
+
+
+class Backends:
+    """A mock of a load balancer's backends. Each connection gets the next behaviour, and the last one repeats."""
+
+    def __init__(self, *behaviours: str) -> None:
+        self.behaviours = behaviours
+        self.count = 0
+        self.open: set[int] = set()
+
+    async def handshake(self, attempt: Attempt[str, int]) -> int:
+        number, self.count = self.count, self.count + 1
+        self.open.add(number)
+        attempt.resources.callback(self.open.remove, number)
+        attempt.start_step(0.2)
+        match self.behaviours[min(number, len(self.behaviours) - 1)]:
+            case "hangs":
+                await asyncio.Event().wait()
+            case "closes":
+                raise ConnectionResetError
+            case "refuses":
+                raise PermissionError
+            case "distant":  # longer than the limit in all, but not in any step
+                for _ in range(6):
+                    attempt.start_step(0.2, 0.2)
+                    await asyncio.sleep(0.05)
+            case "stalls":  # this process cannot run for longer than the limit
+                time.sleep(0.3)  # noqa: ASYNC251
+                await asyncio.sleep(0.03)
+        return number
+
+    async def dial(self, failures: dict[str, Exception]) -> int | None:
+        with suppress(NoConnection):
+            won = await dial_first(
+                lambda: ["way"], self.handshake, failures, may_differ=lambda e: isinstance(e, ConnectionResetError)
+            )
+            return won.result
+        return None
+
+
+@pytest.mark.parametrize(
+    ("behaviours", "winner", "error"),
+    [
+        (["works"], 0, None),
+        (["hangs", "hangs", "works"], 2, None),
+        (["closes", "hangs", "works"], 2, None),
+        (["distant", "hangs"], 0, None),
+        (["stalls", "hangs"], 0, None),
+        (["hangs"], None, TimeoutError),
+        (["closes"], None, ConnectionResetError),
+        (["refuses", "works"], None, PermissionError),
+    ],
+)
+def test_only_the_connection_whose_handshake_succeeded_stays_open(
+    behaviours: list[str], winner: int | None, error: type[Exception] | None
+) -> None:
+    backends, failures = Backends(*behaviours), dict[str, Exception]()
+    assert asyncio.run(backends.dial(failures)) == winner
+    assert backends.open == (set() if winner is None else {winner})
+    assert [type(each) for each in failures.values()] == ([] if error is None else [error])
+    assert backends.count <= dialing.MAX_ATTEMPTS_PER_WAY
+
+
+@pytest.mark.parametrize("behaviour", ["works", "hangs"])
+@pytest.mark.parametrize("iterations", range(1, 4))
+def test_a_cancelled_dial_leaves_nothing_open(behaviour: str, iterations: int) -> None:
+    backends = Backends(behaviour)
+
+    async def work() -> None:
+        task = asyncio.create_task(backends.dial({}))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        is_cancelled = task.cancel()
+        await asyncio.wait({task})
+        assert backends.open == (set() if is_cancelled else {0})
+
+    asyncio.run(work())
 
 
 @pytest.mark.parametrize("resolved", [[], ["127.0.0.2"]], ids=["no such name", "outdated address"])

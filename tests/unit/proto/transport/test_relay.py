@@ -11,9 +11,9 @@ from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.relay import RelayService
 from raftstorage.node.rpc.server import Server
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.transport.channels import open_relay
-from raftstorage.proto.transport.dialing import race
 from raftstorage.proto.transport.relay import MAX_CHUNK_BYTES, Route
+
+from tests.support.channels import open_relay
 
 #: More than the kernel and the flow-control windows can hold.
 TOTAL_BYTES = 96 << 20
@@ -55,25 +55,3 @@ def test_a_slow_reader_blocks_the_writer_and_loses_nothing(slow_reader):
         await server.stop()
 
     asyncio.run(run())
-
-
-@pytest.mark.parametrize(
-    ("outcomes", "winner"),
-    [
-        ((True, True), 0),
-        ((False, True), 1),
-        ((None, True), 1),
-        ((False, False), None),
-        ((None,), None),
-        ((), None),
-    ],
-)
-def test_a_race_prefers_earlier_paths_but_does_not_wait_for_them(outcomes, winner):
-    """An outcome of None is a path that never responds."""
-
-    async def probe(path):
-        if outcomes[path] is None:
-            await asyncio.Event().wait()
-        return outcomes[path]
-
-    assert asyncio.run(race(range(len(outcomes)), probe, 0.05 if winner is None else 60.0)) == winner
