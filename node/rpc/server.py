@@ -46,6 +46,8 @@ TLS_HELLO = b"\x16"
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 #: Length of the listen queue.
 BACKLOG = 1024
+#: The connections that are accepted in one iteration of the event loop, at most.
+MAX_ACCEPT_BATCH = 64
 #: At the connection limit, a connection that is this old and has no call may be closed to admit a new one.
 IDLE_SECONDS = 10.0
 #: Delay before accepting connections again after `accept` has failed.
@@ -292,33 +294,47 @@ class Server:
     # ---- connections ------------------------------------------------------------------------------------
 
     def _accept(self, listening: socket.socket) -> None:
-        """Accept one connection.
+        """Accept the waiting connections.
+
+        A busy loop runs few iterations per second. With one connection in each, callers would time out in the
+        queue and dial again, until the server accepted only connections that had been abandoned.
+        """
+        for _ in range(MAX_ACCEPT_BATCH):
+            # A connection can be evicted only once its task has run, so a full server accepts them one by one.
+            if not (self._accept_one(listening) and self._has_room()):
+                return
+
+    def _accept_one(self, listening: socket.socket) -> bool:
+        """Accept one connection, and return whether that succeeded.
 
         `loop.sock_accept` is not used, because it logs an error if cancelled at the wrong moment.
         """
         loop = asyncio.get_running_loop()
         try:
             connection, where = listening.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):  # the client has already gone
-            return
+        except (BlockingIOError, InterruptedError, ConnectionAbortedError):  # no client is waiting
+            return False
         except OSError as error:  # for example, the process is out of file descriptors
             log.warning("cannot accept a connection: %s", error.strerror or error)
             loop.remove_reader(listening)
             loop.call_later(ACCEPT_RETRY_SECONDS, self._resume_accepting, listening)
-            return
+            return False
         if not self._make_room():
             connection.close()
-            return
+            return False
         task = loop.create_task(
             self._set_up_connection(connection, _format_peer(where)), context=self._context.copy()
         )
         self._handshake_tasks.add(task)
         task.add_done_callback(self._handshake_tasks.discard)
+        return True
+
+    def _has_room(self) -> bool:
+        return len(self._connections) + len(self._handshake_tasks) + self._reserved < self._max_connections
 
     def _make_room(self) -> bool:
         """Return whether one more connection may be opened. Closes an unused connection if necessary."""
-        count = len(self._connections) + len(self._handshake_tasks) + self._reserved
-        return count < self._max_connections or self._evict_silent_connection() or self._evict_idle_connection()
+        return self._has_room() or self._evict_silent_connection() or self._evict_idle_connection()
 
     def _resume_accepting(self, listening: socket.socket) -> None:
         if listening.fileno() >= 0:  # the socket is still open

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import select
+import socket
 import ssl
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -521,7 +523,7 @@ def test_silent_connections_are_closed_after_a_timeout_or_to_make_room(monkeypat
         monkeypatch.setattr(serving, "HANDSHAKE_TIMEOUT_SECONDS", 3600)
         async with served(nothing, max_connections=2) as where:
             oldest, newer = await asyncio.open_connection(*where), await asyncio.open_connection(*where)
-            await asyncio.sleep(0)  # the server accepts one connection in each iteration of the loop
+            await asyncio.sleep(0)  # lets the server accept the connection
             monkeypatch.setattr(serving, "HANDSHAKE_TIMEOUT_SECONDS", 0.01)
             newest = await asyncio.open_connection(*where)
             assert await oldest[0].read() == b""
@@ -532,6 +534,26 @@ def test_silent_connections_are_closed_after_a_timeout_or_to_make_room(monkeypat
     async def nothing(requests: Any, context: Any) -> None: ...
 
     asyncio.run(work())
+
+
+def test_a_crowd_of_callers_needs_no_more_iterations_of_the_loop_than_one_caller() -> None:
+    """An iteration of a busy node takes so long that callers at the end of the queue would time out."""
+
+    async def count_iterations(callers: int) -> int:
+        async with served(nothing) as where:
+            with ExitStack() as stack:
+                waiting = [stack.enter_context(socket.create_connection(where)) for _ in range(callers)]
+                for each in waiting:
+                    each.sendall(b"P")
+                iterations = 0
+                while len(select.select(waiting, [], [], 0)[0]) < callers:
+                    iterations += 1
+                    await asyncio.sleep(0)
+        return iterations
+
+    async def nothing(requests: Any, context: Any) -> None: ...
+
+    assert asyncio.run(count_iterations(40)) < asyncio.run(count_iterations(1)) + 20
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, new_event_loop])
