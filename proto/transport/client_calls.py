@@ -19,6 +19,7 @@ from . import dialing
 from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
 from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
 from .http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
+from .sockets import close_after_fork
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
 #: for each connection, so that renewed certificates are used.
@@ -255,17 +256,12 @@ async def start_connection(
     The kernel of a hung node still accepts connections, so only that frame shows that the server runs. It calls
     `start_step` before each round trip. Closes the socket, and raises OSError, on failure.
     """
-    loop, connection = asyncio.get_running_loop(), _ClientConnection(max_message_bytes)
-    create: Any = loop.create_unix_connection if sock.family == socket.AF_UNIX else loop.create_connection
+    connection = _ClientConnection(max_message_bytes)
     start_step()
     try:
-        tls_options: dict[str, Any] = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
-        await create(lambda: connection, sock=sock, **tls_options)
-    except BaseException as error:
-        sock.close()
-        if isinstance(error, ConnectionError):
-            raise ClosedEarly(errno.ECONNRESET, "Socket closed") from error
-        raise
+        await _create_transport(sock, tls, connection)
+    except ConnectionError as error:
+        raise ClosedEarly(errno.ECONNRESET, "Socket closed") from error
     start_step()
     try:
         await connection.responded.wait()
@@ -275,3 +271,44 @@ async def start_connection(
     if connection.close_error is not None:
         raise ClosedEarly(errno.ECONNRESET, "Socket closed")
     return connection
+
+
+async def _create_transport(sock: socket.socket, tls: TlsConfig | None, connection: Connection) -> None:
+    """Attach `connection` to the socket, and complete the TLS handshake. Closes the socket on failure.
+
+    The loop's own call is never cancelled. That could leave a transport which still uses the socket's descriptor,
+    after another connection has received its number. Instead, the socket is shut down, which ends the call.
+    """
+    loop = asyncio.get_running_loop()
+    create: Any = loop.create_unix_connection if sock.family == socket.AF_UNIX else loop.create_connection
+
+    async def attach() -> None:
+        try:
+            await create(lambda: connection, sock=sock, **options)
+        except BaseException:
+            sock.close()
+            raise
+
+    try:
+        options = {} if tls is None else {"ssl": tls[0](), "server_hostname": tls[1]}
+        duplicate = sock.dup()  # uvloop takes the descriptor away from `sock`
+    except BaseException:
+        sock.close()
+        raise
+    with duplicate:
+        close_after_fork(duplicate)
+        attaching = loop.create_task(attach())
+        try:
+            await asyncio.wait({attaching})
+        except asyncio.CancelledError:
+            attaching.add_done_callback(partial(_abandon, connection))
+            with suppress(OSError):
+                duplicate.shutdown(socket.SHUT_RDWR)
+            await asyncio.wait({attaching})
+            raise
+    attaching.result()
+
+
+def _abandon(connection: Connection, attaching: asyncio.Task[None]) -> None:
+    if not attaching.cancelled() and attaching.exception() is None:
+        connection.abort(ConnectionError("the connection is no longer needed"))

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import cluster as cluster_module
-from raftstorage.client.cluster import session
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Attempts, leader_timeout_error, read_timeout_error
 from raftstorage.proto import storage_pb2 as pb

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import grpc
 import pytest
 from raftstorage.proto.transport import channels, dialing
+from raftstorage.proto.transport.calls import Connection
 from raftstorage.proto.transport.channels import open_stream
-from raftstorage.proto.transport.client_calls import connect
+from raftstorage.proto.transport.client_calls import connect, start_connection
 from raftstorage.proto.transport.dialing import (
     Attempt,
     NoConnection,
@@ -22,7 +25,9 @@ from raftstorage.proto.transport.dialing import (
     ip_hint,
     record_ip_hint,
 )
+from raftstorage.proto.util.event_loop import new_event_loop
 
+from tests.support.certificates import Authority
 from tests.support.dns import V4, V6, FakeResolver
 
 
@@ -199,3 +204,54 @@ def test_number_of_hints_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for port in (1, 2, 3):
         record_ip_hint(f"node:{port}", "::1")
     assert [ip_hint(f"node:{port}") for port in (1, 2, 3)] == ["", "::1", "::1"]
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, new_event_loop])
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("iterations", range(1, 7))
+def test_a_cancelled_handshake_closes_its_connection(
+    new_loop: Callable[[], asyncio.AbstractEventLoop], has_tls: bool, iterations: int
+) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    async def work(server: socket.socket) -> None:
+        loop, errors = asyncio.get_running_loop(), []
+        loop.set_exception_handler(lambda _, details: errors.append(details))
+        sock, tls = await dialing.dial(server.getsockname()), (lambda: context, "node") if has_tls else None
+        handshake = asyncio.create_task(start_connection(sock, tls, 1000, lambda: None))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        handshake.cancel()
+        await asyncio.wait({handshake})
+        with await dialing.dial(server.getsockname()), server.accept()[0] as abandoned:
+            abandoned.setblocking(False)
+            while await loop.sock_recv(abandoned, 65536):
+                pass
+        assert (handshake.cancelled(), errors) == (True, [])
+
+    with socket.create_server(("127.0.0.1", 0)) as server, asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(asyncio.wait_for(work(server), 20))
+
+
+def test_a_dial_that_is_cancelled_as_its_tls_handshake_ends_does_not_break_the_next_dial(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The loop would close such a transport gracefully, and go on using the descriptor meanwhile."""
+    files = Authority().issue(tmp_path, "peer")
+    serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files / "ca.crt")
+    serving.load_cert_chain(files / "tls.crt", files / "tls.key")
+    connection_made = Connection.connection_made
+
+    async def work() -> None:
+        task = asyncio.current_task()
+        monkeypatch.setattr(Connection, "connection_made", lambda *args: (connection_made(*args), task.cancel()))
+        async with await asyncio.get_running_loop().create_server(
+            asyncio.Protocol, "127.0.0.1", ssl=serving
+        ) as server:
+            address = server.sockets[0].getsockname()
+            with pytest.raises(asyncio.CancelledError):
+                await start_connection(await dialing.dial(address), (lambda: calling, "localhost"), 1000, list)
+            with await dialing.dial(address) as sock:
+                assert sock.getpeername() == address
+
+    asyncio.run(work())
