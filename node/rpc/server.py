@@ -10,6 +10,7 @@ import errno
 import logging
 import os
 import re
+import select
 import socket
 import ssl
 import time
@@ -388,7 +389,7 @@ class Server:
                     first = await _peek(connection)
                 finally:
                     self._silent.pop(connection, None)
-                if first == TLS_HELLO and self._tls is not None:
+                if first == TLS_HELLO and self._tls is not None and not _has_hung_up(connection):
                     context = self._tls()
                 elif not first or first == TLS_HELLO or not self._plain:
                     connection.close()
@@ -587,6 +588,17 @@ async def _peek(connection: socket.socket) -> bytes:
             await readable
         finally:
             loop.remove_reader(connection)
+
+
+def _has_hung_up(connection: socket.socket) -> bool:
+    """Return whether the caller has closed the connection, even if data is unread. Only Linux reports that.
+
+    Callers overlap their attempts, and abandon all but one. A node that is busy, or resumes after a hang, finds
+    many of those in its queue, and a TLS handshake for each would keep the other callers waiting.
+    """
+    poller = select.poll()
+    poller.register(connection, getattr(select, "POLLRDHUP", 0))
+    return bool(poller.poll(0))
 
 
 def _set(future: asyncio.Future[None]) -> None:

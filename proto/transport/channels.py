@@ -12,6 +12,7 @@ and describes it in plain words.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 import ssl
@@ -290,7 +291,8 @@ async def _connect_through_relay(
         each.setblocking(False)
     resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, call)))
     try:
-        start_step = partial(attempt.start_step, limits.step_seconds, limits.relay_redial_seconds)
+        # The relay has reached the member's own address, so another attempt would wait for the same node.
+        start_step = partial(attempt.start_step, limits.step_seconds, math.inf)
         connection = await start_connection(near, tls, limits.message_bytes, start_step)
     except ClosedEarly as error:
         raise _RelayFailed(f"cannot connect to node {route.node_id}: the connection was closed") from error

@@ -556,6 +556,24 @@ def test_a_crowd_of_callers_needs_no_more_iterations_of_the_loop_than_one_caller
     assert asyncio.run(count_iterations(40)) < asyncio.run(count_iterations(1)) + 20
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a hang-up before the data is read")
+def test_no_tls_handshake_starts_on_a_connection_that_its_caller_has_abandoned() -> None:
+    async def work() -> None:
+        async with served(nothing, tls=lambda: handshakes.append(None)) as where:
+            with socket.create_connection(where) as abandoned:
+                abandoned.sendall(serving.TLS_HELLO)
+                abandoned.shutdown(socket.SHUT_WR)
+                abandoned.setblocking(False)
+                with suppress(ConnectionResetError):
+                    assert await asyncio.get_running_loop().sock_recv(abandoned, 1) == b""
+        assert not handshakes
+
+    async def nothing(requests: Any, context: Any) -> None: ...
+
+    handshakes: list[None] = []
+    asyncio.run(work())
+
+
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, new_event_loop])
 def test_a_server_stops_while_accepting_a_connection(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
     class Stopping(Server):
