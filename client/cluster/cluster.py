@@ -324,7 +324,8 @@ class Cluster:
                 tid = self.read_point(wait)
             except ClientDisconnected:
                 log.warning(
-                    "no leader responded; starting from the state of the reachable replicas, which may be stale"
+                    "no leader responded; starting from the state of %s, which may be stale",
+                    self.describe_connected(),
                 )
                 tid = Z64
             if since is None:
@@ -892,6 +893,11 @@ class Cluster:
     def is_connected(self) -> bool:
         """Return whether any replica is connected."""
         return bool(self.run_in_loop(self._replicas.table.connected))
+
+    def describe_connected(self) -> str:
+        """Name the connected replicas, whose view this client has while there is no leader."""
+        replicas = self.run_in_loop(self._replicas.table.connected)
+        return " and ".join(f"node {each.node_id} at {each.address}" for each in replicas) or "the last replica"
 
     def raise_if_refused(self) -> None:
         """Raise the nodes' refusal, such as NoSuchDatabase, if it has left this client without a connection.

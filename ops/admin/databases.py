@@ -97,6 +97,12 @@ def resolve_storage_name(addresses: str, name: str) -> str:
             except CatalogRefused:
                 return addresses
             if reply.allows_fallback and all(each.name != name for each in reply.databases):
+                if allow_stale:
+                    echo(
+                        f"warning: no leader responds. In the view of node {reply.node_id}, which may be outdated, "
+                        f"storage={name} selects the default database",
+                        err=True,
+                    )
                 return addresses
             break
     return join_database(addresses, name)

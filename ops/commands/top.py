@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from types import ModuleType
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from raftstorage.node.diagnostics.overview import Overview, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus, can_commit
 from raftstorage.ops.admin.polling import ClusterPoller
 from raftstorage.ops.admin.status import HEALTH_STYLES
+from raftstorage.ops.admin.views import describe_unconfirmed_view
 from raftstorage.ops.arguments.options import NodeAddresses, NodeTimeout
 from raftstorage.ops.output.terminal import NON_TERMINAL_WIDTH, cli_command
 from rich.console import Console, Group, RenderableType
@@ -71,7 +73,7 @@ def top(addresses: str | None, timeout: float, console: Console, *, once: bool) 
             if not console.is_terminal:
                 console.width = NON_TERMINAL_WIDTH
             statuses = cluster.poll(timeout, activity=True)
-            console.print(_render_frame(build_overview(statuses, time.time()), console, MAX_PRINTED_EVENTS))
+            console.print(_render_statuses(statuses, console, MAX_PRINTED_EVENTS))
             return can_commit(statuses)
         with (
             suppress(KeyboardInterrupt),
@@ -80,12 +82,17 @@ def top(addresses: str | None, timeout: float, console: Console, *, once: bool) 
         ):
             while True:
                 statuses = cluster.poll(timeout, activity=True)
-                live.update(
-                    _render_frame(build_overview(statuses, time.time()), console, console.height), refresh=True
-                )
+                live.update(_render_statuses(statuses, console, console.height), refresh=True)
                 if pressed(REFRESH_SECONDS):
                     break
     return can_commit(statuses)
+
+
+def _render_statuses(statuses: Sequence[NodeStatus], console: Console, max_events: int) -> RenderableType:
+    view = build_overview(statuses, time.time())
+    if warning := describe_unconfirmed_view(statuses):
+        view = replace(view, notices=[warning, *view.notices])
+    return _render_frame(view, console, max_events)
 
 
 def _render_frame(view: Overview, console: Console, max_events: int) -> RenderableType:

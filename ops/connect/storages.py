@@ -68,9 +68,10 @@ def open_client(
         except ClientDisconnected as error:
             if not (inspect_only and storage.is_connected()):
                 raise
-            echo(f"{error}: the latest transactions may be missing from this output", err=True)
             storage.close()
             storage = open_or_connect(addresses, partial(ClientStorage, **options))
+            view = f"it is the view of {storage.cluster.describe_connected()}"
+            echo(f"{error}: the latest transactions may be missing from this output, because {view}", err=True)
         yield storage
     finally:
         storage.close()

@@ -95,7 +95,7 @@ class GatedNodes(Nodes):
     def __init__(self, directory: Path, **options: Any) -> None:
         self.ports: dict[int, int] = {}
         self.gates: dict[int, Gate] = {}
-        self._nat: dict[int, int] = {}
+        self._nat: dict[int, dict[int, int]] = {}  # by node
         self._entrances: list[Gate] = []
         super().__init__(directory, **options)
 
@@ -105,8 +105,8 @@ class GatedNodes(Nodes):
             for key, port in advertised.items():
                 self.gates[key] = self._open_gate(port, lambda key=key: self.ports[key])
             self.ports = dict(zip(self.members, free_ports(len(self.members)), strict=True))
-            self._nat |= {port: self.ports[key] for key, port in advertised.items()}
-        inside = _NAT.set(self._nat)  # inherited by the node's tasks
+            self._nat = {each: {port: self.ports[key] for key, port in advertised.items()} for each in advertised}
+        inside = _NAT.set(self._nat[number])  # inherited by the node's tasks
         try:
             super().start(number, listen=f"127.0.0.1:{self.ports[number]}", **changes)
         finally:
@@ -125,6 +125,10 @@ class GatedNodes(Nodes):
         """Set the mode of these nodes' gates, or of all nodes' gates."""
         for number in numbers or self.gates:
             self.run(self.gates[number].set_mode(mode))
+
+    def refuse_new_links(self, caller: int, target: int) -> None:
+        """Refuse the new connections from one node to another. Their existing link continues."""
+        self._nat[caller][int(self.members[target].rpartition(":")[2])] = free_ports(1)[0]
 
     def followers(self) -> list[int]:
         leader = self.wait_for_leader()

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
+import pytest
 import transaction
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import free_ports
@@ -54,6 +58,46 @@ def test_node_without_a_majority_can_be_inspected_and_exported(tmp_path: Path) -
         for command in (("log", "-n", "1"), ("show", latest)):
             status, out, err = raftstorage(*command, *read_options)
             assert (status, latest in out, "may be missing from this output" in err) == (0, True, True), err
+
+
+@pytest.fixture(scope="module")
+def survivor() -> Iterator[str]:
+    """The address of node 3, after the other two nodes were killed."""
+    with ForkedCluster(3) as cluster:
+        with closing(DB(ClientStorage(cluster.addresses))) as db:
+            eventually(lambda: cluster.status(2).last_tid == db.lastTransaction(), "the third node to catch up")
+        for lost in (0, 1):
+            cluster.kill(lost)
+        yield cluster.address(2)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "status {node}",
+        "top {node}",
+        "database list {node}",
+        "log --addresses {node} --wait-timeout 1",
+        "show 0x0 --addresses {node} --wait-timeout 1",
+        "shell raftstorage://{node}?wait_timeout=1 -c len(root)",
+        "export {file} --from {node} --wait-timeout 1 --without-majority",
+    ],
+)
+def test_without_a_leader_a_command_names_the_node_whose_view_it_shows(survivor, tmp_path, command) -> None:
+    _, out, err = raftstorage(*command.format(node=survivor, file=tmp_path / "Data.fs").split())
+    assert re.search(f"(view|state) of node 3 at {survivor}", out + err), out + err
+
+
+@pytest.mark.parametrize("command", ["status", "database list"])
+def test_json_output_says_that_a_view_is_not_confirmed(survivor, command) -> None:
+    view = json.loads(raftstorage(*command.split(), survivor, "--json")[1])["view"]
+    assert view == {"node_id": 3, "address": survivor, "confirmed": False}
+
+
+@pytest.mark.parametrize("command", ["member list", "verify"])
+def test_without_a_leader_a_command_that_needs_the_clusters_view_has_no_result(survivor, command) -> None:
+    status, out, err = raftstorage(*command.split(), survivor, "--timeout", "1")
+    assert (status, out, "no leader was found" in err) == (1, "", True), err
 
 
 def test_a_majority_is_lost_and_one_node_recovered(tmp_path: Path) -> None:

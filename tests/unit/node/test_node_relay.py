@@ -261,6 +261,32 @@ def test_without_a_relay_the_gauge_reports_the_unreachable_leader(tmp_path, wait
         wait_for(lambda: gauge() == 0, "the leader")
 
 
+@pytest.mark.parametrize("fault", ["the leader admits no new connections", "the relay is cut from the leader"])
+def test_the_exceptions_to_the_availability_rule_are_reported(tmp_path, wait_for, fault):
+    registry = CollectorRegistry()
+    with start_gated_nodes(tmp_path, **STABLE) as nodes:
+        leader, (entered, other) = nodes.wait_for_leader(), nodes.followers()
+        address = nodes.open_entrance(entered).address
+        with open_database(address, name="shop", registry=registry) as db:
+            nodes.refuse_new_links(entered, leader)
+            if fault == "the leader admits no new connections":
+                nodes.refuse_new_links(other, leader)
+                nodes.set_mode("refused", leader)
+            else:
+                nodes.refuse_new_links(leader, entered)
+                nodes.set_mode("refused")
+                nodes.stop(entered)
+                nodes.start(entered)
+            wait_for(lambda: not db.storage.cluster.context.table.can_reach_leader(), "the loss of the leader")
+            db.storage.cluster.wait_timeout = 2.0
+            with pytest.raises(ClientDisconnected):
+                write(db, value=1)
+            assert registry.get_sample_value("raftstorage_client_leader_unreachable", {"storage": "shop"}) == 1
+        status = run_command("status", address, "--strict", timeout=SECONDS)
+        finding = f"node {leader} is the leader according to its followers, but does not respond to this machine"
+        assert (status.returncode, finding in status.stdout) == (1, True), status.stdout
+
+
 # ---- commands --------------------------------------------------------------------------------------------------
 
 

@@ -45,6 +45,9 @@ me = int(option("--id"))
 members = dict(w.split("=") for i, w in enumerate(words) if words[i - 1] == "--member")
 
 class Admin(admin_pb2_grpc.AdminServicer):
+    def Identify(self, request, context):
+        return pb.IdentifyReply(node_id=me, cluster_id=option("--cluster-id"))
+
     def Status(self, request, context):
         peers = [pb.PeerStatus(node_id=int(n), address=a) for n, a in members.items() if int(n) != me]
         return pb.StatusReply(node_id=me, role="leader" if me == 1 else "follower", term=1, leader_id=1,

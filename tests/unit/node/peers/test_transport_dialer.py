@@ -319,11 +319,12 @@ def test_a_dialer_stops_even_if_its_attempt_ignores_cancellation(monkeypatch: py
                     cancelled += 1
             return True
 
-        server = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        server = Server()
+        address = f"127.0.0.1:{server.listen('127.0.0.1:0')}"
+        await server.start()
         task = Dialer(2, address, attempt, lambda dialer, _reason: None, eager=True).start()
         await begun.wait()
-        server.close()
+        await server.stop(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -349,11 +350,10 @@ def test_a_slow_connection_succeeds_on_the_first_attempt() -> None:
             finally:
                 writer.close()
 
-        tries = 0
+        callers = []
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            nonlocal tries
-            tries += 1
+            callers.append(writer.get_extra_info("peername"))
             to_server = await asyncio.open_connection("127.0.0.1", port)
             await asyncio.gather(carry(reader, to_server[1]), carry(to_server[0], writer))
 
@@ -362,7 +362,7 @@ def test_a_slow_connection_succeeds_on_the_first_attempt() -> None:
         async with open_stream(address, "/no/method", bytes) as call:
             with pytest.raises(grpc.aio.AioRpcError, match="UNIMPLEMENTED"):
                 await asyncio.wait_for(call.read(), 10)
-            assert tries == 1
+            assert call.connection.transport.get_extra_info("sockname") == callers[0]
         slow.close()
         await server.stop(0)
 
