@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import signal
 import sys
 import tempfile
@@ -13,6 +14,8 @@ from typing import Annotated
 
 import typer
 
+from tests.e2e.hosts import entrance_scenarios  # noqa: F401 - registers its scenarios
+from tests.e2e.hosts.entrances import find_missing_balancers
 from tests.e2e.hosts.lab import Lab, Layout, Outcome, find_program
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.hosts.scenarios import SCENARIOS
@@ -28,19 +31,19 @@ def format_row(outcome: Outcome) -> str:
     return f"| {' | '.join([outcome.name, *pauses, outcome.health, alerts, verdict])} |"
 
 
-def run_cluster(directory: Path, layout: Layout, names: list[str], stop: threading.Event) -> bool:
+def run_cluster(directory: Path, layout: Layout, names: list[str], runs: int, stop: threading.Event) -> bool:
     """Run scenarios on a new cluster, print a row for each, and return whether all met the rule."""
     directory.mkdir()
     outcomes = []
-    with Lab(directory, layout) as lab:
+    with Lab(directory, layout, runs=runs) as lab:
         try:
             lab.start()
             for name in names:
                 if not stop.is_set():
                     lab.begin(name)
                     SCENARIOS[name].run(lab)
-                    outcomes.append(lab.outcome)
-                    print(format_row(lab.outcome), flush=True)
+                    outcomes += [lab.outcome, *lab.outcome.cells]
+                    print("\n".join(map(format_row, [lab.outcome, *lab.outcome.cells])), flush=True)
             lab.finish()
         except Exception:
             lab.expect(False, traceback.format_exc())
@@ -49,28 +52,33 @@ def run_cluster(directory: Path, layout: Layout, names: list[str], stop: threadi
 
 
 def main(
-    names: Annotated[list[str] | None, typer.Argument(help="The scenarios to run. Default: all.")] = None,
+    names: Annotated[
+        list[str] | None, typer.Argument(help="The scenarios to run, or patterns. Default: all.")
+    ] = None,
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
+    runs: Annotated[int, typer.Option(min=1, help="Runs of each command on each way in, per fault.")] = 20,
 ) -> None:
     """Inject partial failures into clusters on separate hosts, and print the pauses of writes and the alerts.
 
     Exit status: 0 every scenario met the rule, 1 one did not, 2 this machine cannot run the campaign.
     """
-    if unknown := set(names or ()) - SCENARIOS.keys():
+    if unknown := {each for each in names or () if not fnmatch.filter(SCENARIOS, each)}:
         raise typer.BadParameter(f"unknown scenarios: {', '.join(sorted(unknown))}. See --list")
     if show:
         for name, each in SCENARIOS.items():
             print(f"{name:26}{each.run.__doc__}")
         return
-    if reason := find_skip_reason():
+    names = [name for pattern in names or ["*"] for name in fnmatch.filter(SCENARIOS, pattern)]
+    missing = find_missing_balancers() if any(SCENARIOS[name].layout.has_entrances for name in names) else []
+    if reason := find_skip_reason() or (missing and f"these commands are missing: {', '.join(missing)}"):
         print(f"cannot run: {reason}", file=sys.stderr)
         raise typer.Exit(2)
     for program in ("prometheus", "etcd"):
         if not find_program(program):
             print(f"{program} is not installed, so its column stays empty", file=sys.stderr)
     clusters: list[tuple[Layout, list[str]]] = []
-    for name in names or SCENARIOS:
+    for name in names:
         layout = SCENARIOS[name].layout
         shared = [names for each, names in clusters if each == layout and len(names) < MAX_SCENARIOS_PER_CLUSTER]
         shared[0].append(name) if shared else clusters.append((layout, [name]))
@@ -81,11 +89,12 @@ def main(
         f"logs: {directory}\n\n| Scenario | Pause | etcd | Status | Alerts | Verdict |\n|---|--:|--:|---|---|---|"
     )
 
-    def run(cluster: tuple[Layout, list[str]]) -> bool:
-        return not stop.is_set() and run_cluster(directory / cluster[1][0], *cluster, stop)
+    def run(number: int) -> bool:
+        layout, names = clusters[number]
+        return not stop.is_set() and run_cluster(directory / f"{number}-{names[0]}", layout, names, runs, stop)
 
     with ThreadPoolExecutor(jobs) as pool:
-        results = list(pool.map(run, clusters))
+        results = list(pool.map(run, range(len(clusters))))
     raise typer.Exit(not all(results))
 
 

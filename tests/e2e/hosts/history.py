@@ -67,6 +67,8 @@ def find_anomalies(events: list[dict], final: dict) -> list[str]:
                 done.append({**event, "at": position[event["id"]]})
             case "write", result if result != "unknown" and event.get("id") in position:
                 found.append(f"{event['id']} was reported as {result}, but is committed")
+            case "count", "ok" if not event["is_next"]:
+                found.append(f"a commit of {event['client']} was lost or applied twice: {event}")
             case "read", "ok":
                 at = sum(length for length, _ in event["seen"]) // 2
                 if (

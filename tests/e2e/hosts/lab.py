@@ -22,6 +22,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.e2e.hosts import history
+from tests.e2e.hosts.entrances import BALANCERS, CALLERS, LIST, NAME, NGINX, WAYS, Entrances
 from tests.e2e.hosts.network import ROOT, Hosts
 from tests.e2e.hosts.programs import METRICS_PORT
 from tests.e2e.nemesis.network import NetworkError, own_name, run
@@ -37,6 +38,8 @@ MAX_PAUSE_SECONDS = 10.0
 #: How long `status` may report a problem that has ended.
 MAX_FORGET_SECONDS = 15.0
 FAULT_SECONDS = 14.0
+#: Which backend a client gets depends on the balancer's rotation, so each way in has several clients.
+WRITERS_PER_WAY = 4
 KNOBS = ("sync_ms", "sync_errno", "clock_seconds")
 
 
@@ -50,6 +53,7 @@ class Layout:
 
     nodes: int = 3
     flags: tuple[str, ...] = ()
+    has_entrances: bool = False
     has_ext4: bool = False
     has_far_node: bool = False
     has_proxies: bool = False
@@ -67,20 +71,27 @@ class Outcome:
     health: str = ""
     alerts: dict[str, str] = field(default_factory=dict)  # the severity of each pending or firing alert
     shortfalls: list[str] = field(default_factory=list)
+    cells: list[Outcome] = field(default_factory=list)  # the outcome for each way in
 
 
 class Lab(ExitStack):
     """The hosts and their processes. `begin` starts a scenario, `watch` checks it, and `finish` checks the data.
 
     `time_scale` multiplies all time limits, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
+    `runs` is how often each command runs on each way in, during one fault.
     """
 
-    def __init__(self, directory: Path, layout: Layout, *, time_scale: float = 1, has_peers: bool = True) -> None:
+    def __init__(
+        self, directory: Path, layout: Layout, *, time_scale: float = 1, has_peers: bool = True, runs: int = 1
+    ) -> None:
         super().__init__()
         self.directory, self.layout, self.time_scale = directory, layout, time_scale
         self.nodes = tuple(f"n{number}" for number in range(1, layout.nodes + 1))
         self.everyone = (*self.nodes, *CLIENTS)
-        self.hosts = Hosts((*self.everyone, OPERATOR, SITE), directory)
+        outside = (*BALANCERS, *CALLERS.values()) if layout.has_entrances else ()
+        self.hosts = Hosts((*self.everyone, OPERATOR, SITE, *outside), directory)
+        self.entrances, self.runs = Entrances(self.hosts, self.nodes, PORT), runs
+        has_peers = has_peers and not layout.has_entrances
         self.addresses = ",".join(f"{node}:{PORT}" for node in self.nodes)
         self.outcome = Outcome("start")
         self.prometheus = find_program("prometheus") if has_peers else None
@@ -118,9 +129,9 @@ class Lab(ExitStack):
         source, library = Path(__file__).with_name("shim.c"), self.directory / "shim.so"
         run("cc", "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl")
         authority = Authority()
-        roles = {**dict.fromkeys((*self.nodes, SITE), "peer"), "app": "writer", "admin": "operator"}
+        roles = {**dict.fromkeys((*self.nodes, SITE, NGINX), "peer"), "app": "writer", "admin": "operator"}
         for name, role in roles.items():
-            authority.issue(self.directory / "certs" / name, role, hosts=[name])
+            authority.issue(self.directory / "certs" / name, role, hosts=[name, *BALANCERS, NAME])
         for node in self.nodes:
             (self.directory / f"{node}.knobs").write_bytes(bytes(8 * len(KNOBS)))
             if self.layout.has_proxies:
@@ -133,8 +144,13 @@ class Lab(ExitStack):
             self.run_command("transfer-leader", 1)
         if self.layout.has_site:
             self._start_site()
+        if self.layout.has_entrances:
+            self.entrances.create()
+            for way in WAYS:
+                self.start_program(f"writers-{way}", CALLERS[way], "run_counters", way, WRITERS_PER_WAY, way=way)
+        think_seconds = 1.0 if self.layout.has_entrances else 0.12  # the ways in have their own clients
         for number, client in enumerate(CLIENTS):
-            self.start_program(client, client, "run_client", client)
+            self.start_program(client, client, "run_client", client, think_seconds)
             if self.etcd:
                 members = [f"{node}:{ETCD_CLIENT_PORT}" for node in self.nodes[number:] + self.nodes[:number]]
                 program = sys.executable, "-m", "tests.e2e.hosts.etcd_client", f"etcd-{client}", *members
@@ -209,9 +225,9 @@ class Lab(ExitStack):
         variables = {"RAFTSTORAGE_URI": self.addresses, "RAFTSTORAGE_TLS": "certs/admin", "COLUMNS": 200}
         return self.hosts.call(OPERATOR, sys.executable, "-m", "raftstorage.ops", *arguments, variables=variables)
 
-    def start_program(self, name: str, host: str, *arguments: object) -> None:
+    def start_program(self, name: str, host: str, *arguments: object, way: str = LIST) -> None:
         program = sys.executable, "-m", "tests.e2e.hosts.programs", *arguments
-        self.hosts.spawn(name, host, *program, variables={"HOSTS_ADDRESSES": self.addresses})
+        self.hosts.spawn(name, host, *program, variables={"HOSTS_ADDRESSES": self.entrances.addresses[way]})
 
     def run_program(self, *arguments: object) -> dict:
         """Run a function of `programs` on the operator's host, and return its result."""
@@ -291,7 +307,9 @@ class Lab(ExitStack):
     def have_clients_worked_since(self, moment: float) -> bool:
         events = history.read_events(self.directory)
         done = {(e["client"], e["operation"]) for e in events if e["result"] == "ok" and e["end"] > moment}
-        return all((client, operation) in done for client in CLIENTS for operation in ("write", "read"))
+        ways = WAYS if self.layout.has_entrances else ()
+        expected = {(f"{way}-{number}", "count") for way in ways for number in range(WRITERS_PER_WAY)}
+        return done >= expected | {(client, operation) for client in CLIENTS for operation in ("write", "read")}
 
     def measure_median_commit(self, begin: float) -> float:
         events = history.select(history.read_events(self.directory), "write", "c2", begin, time.monotonic())

@@ -18,7 +18,10 @@ from tests.e2e.nemesis.network import NetworkError, namespaces_skip_reason, own_
 ROOT = Path(__file__).parents[3]
 HUB = "hub"
 #: Gives a process the hosts' names. `ip netns exec` makes the mounts private, so the machine's /etc is untouched.
-_ENTER = 'for f in hosts nsswitch.conf resolv.conf; do mount --bind etc/$f /etc/$f || exit 2; done; exec env "$@"'
+_ENTER = """for f in hosts nsswitch.conf resolv.conf; do
+    own=etc/$f.$0; [ -e $own ] || own=etc/$f; mount --bind $own /etc/$f || exit 2
+done; exec env RESOLV_MULTI=on "$@"
+"""
 
 
 def find_skip_reason() -> str:
@@ -78,6 +81,11 @@ class Hosts:
         lines = ["127.0.0.1 localhost", *(f"{ip} {host}" for host, ip in self.ip.items())]
         (self.directory / "etc/hosts").write_text("\n".join(lines) + "\n")
 
+    def replace_names(self, host: str, names: Sequence[tuple[str, str]]) -> None:
+        """Make `host` resolve only these pairs of a name and the host that it stands for, in this order."""
+        lines = [f"{self.ip[target]} {name}\n" for name, target in names]
+        (self.directory / f"etc/hosts.{host}").write_text("".join(lines))
+
     # ---- processes ----
 
     def shell(self, host: str, script: str) -> str:
@@ -89,7 +97,7 @@ class Hosts:
         """Start a process on a host. Its output goes to the file that `read_log(name)` reads."""
         environment = {key: value for key, value in os.environ.items() if "proxy" not in key.lower()}
         settings = [f"{key}={value}" for key, value in {"PYTHONPATH": ROOT, **(variables or {})}.items()]
-        enter = ["ip", "netns", "exec", self._namespace(host), "sh", "-c", _ENTER, "-"]
+        enter = ["ip", "netns", "exec", self._namespace(host), "sh", "-c", _ENTER, host]
         with (self.directory / f"{name}.log").open("a") as log:
             self.processes[name] = subprocess.Popen(
                 [*enter, *settings, *map(str, command)],

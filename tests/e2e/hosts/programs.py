@@ -5,8 +5,10 @@ A program with a result prints it as one line of JSON. `HOSTS_ADDRESSES` has the
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
+import multiprocessing
 import os
 import random
 import re
@@ -14,10 +16,11 @@ import resource
 import signal
 import socket
 import sys
+import tempfile
 import threading
 import time
 import zlib
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import prometheus_client
@@ -35,7 +38,11 @@ from tests.e2e.hosts.history import BALANCE, LINEARIZABLE_CLIENT, LISTS, checksu
 METRICS_PORT = 9441
 #: The client that uses `open()`. The others use `ZODB.DB`.
 OBJECTS_CLIENT = "c3"
-THINK_SECONDS = 0.12
+COUNTER_THINK_SECONDS = 0.6
+#: The arguments of each command that `run_commands` runs. `verify` waits this long for a node that lags.
+COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "8")}
+#: The time between the starts of a command's runs. A node runs only one verification at a time.
+RUN_INTERVAL_SECONDS = 0.8
 
 
 def open_database(name: str, **options):
@@ -93,7 +100,7 @@ def _read(root, manager, event) -> None:
         event["blob"] = zlib.crc32(file.read()) == account["crc"]
 
 
-def run_client(name: str) -> None:
+def run_client(name: str, think_seconds: str) -> None:
     """Run one writer and one reader until SIGTERM. Both record one line of JSON per attempt."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     options = {LINEARIZABLE_CLIENT: {"consistency": "linearizable"}, OBJECTS_CLIENT: {}}
@@ -105,7 +112,7 @@ def run_client(name: str) -> None:
     def repeat(operation, function):
         manager = transaction.TransactionManager(explicit=True)
         connection = db.connect(manager) if name == OBJECTS_CLIENT else db.open(manager)
-        while not stop.wait(THINK_SECONDS):
+        while not stop.wait(float(think_seconds)):
             event = {"client": name, "operation": operation, "begin": time.monotonic(), "result": "ok"}
             try:
                 manager.begin()
@@ -127,6 +134,73 @@ def run_client(name: str) -> None:
             pass
         for thread in threads:
             thread.join()
+
+
+def run_counters(name: str, count: str) -> None:
+    """Run `count` clients until the process is killed. Each increments its own counter."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+    clients = [f"{name}-{number}" for number in range(int(count))]
+    with closing(open_database(name)) as db:
+        connection = db.open()
+        for attempt in transaction.manager.attempts(20):
+            with attempt:
+                connection.root()["spare"].update({client: PersistentMapping(value=0) for client in clients})
+
+    def repeat(client):
+        manager, possible = transaction.TransactionManager(explicit=True), {0}
+        connection = open_database(client).open(manager)
+        while True:
+            time.sleep(random.uniform(0.5, 1.5) * COUNTER_THINK_SECONDS)
+            event = {"client": client, "operation": "count", "begin": time.monotonic(), "result": "ok"}
+            try:
+                with manager:
+                    counter = connection.root()["spare"][client]
+                    event["is_next"] = counter["value"] in possible
+                    counter["value"] = value = counter["value"] + 1
+                possible = {value}
+            except Exception as error:
+                event["result"], event["error"] = "failed", f"{type(error).__name__}: {error}"
+                if isinstance(error, CommitOutcomeUnknown):
+                    possible.add(value)
+            history.write(json.dumps({**event, "end": time.monotonic()}) + "\n")
+
+    with Path(f"{name}.history").open("a", buffering=1) as history:
+        for client in clients:
+            threading.Thread(target=repeat, args=(client,)).start()
+        signal.pause()
+
+
+def run_commands(count: str) -> list[dict]:
+    """Run each of the COMMANDS `count` times, and return the results. The runs overlap.
+
+    Each run is a fork that has not connected to anything, so it behaves like a new process without the imports.
+    """
+    from raftstorage.ops.cli import app
+
+    os.environ |= {"RAFTSTORAGE_URI": os.environ["HOSTS_ADDRESSES"], "RAFTSTORAGE_TLS": "certs/admin"}
+    for module in ("status", "member", "verify"):
+        importlib.import_module(f"raftstorage.ops.commands.{module}")
+
+    def run(command, output, errors):
+        os.dup2(output.fileno(), 1)
+        os.dup2(errors.fileno(), 2)
+        app([*command.split(), "--json", *COMMANDS[command]], prog_name="raftstorage")
+
+    with ExitStack() as stack:
+        started = []
+        for command in [*COMMANDS] * int(count):
+            files = [stack.enter_context(tempfile.TemporaryFile("w+")) for _ in range(2)]
+            process = multiprocessing.get_context("fork").Process(target=run, args=(command, *files))
+            started.append(({"command": command, "begin": time.monotonic()}, process, files))
+            process.start()
+            time.sleep(random.uniform(0.5, 1.5) * RUN_INTERVAL_SECONDS / len(COMMANDS))
+        for result, process, files in started:
+            process.join()
+            result["status"] = process.exitcode
+            for key, file in zip(("output", "errors"), files, strict=True):
+                file.seek(0)
+                result[key] = file.read()
+    return [result for result, _, _ in started]
 
 
 def dump() -> dict:
