@@ -99,7 +99,7 @@ def resolve_storage_name(addresses: str, name: str) -> str:
             if reply.allows_fallback and all(each.name != name for each in reply.databases):
                 if allow_stale:
                     echo(
-                        f"warning: no leader responds. In the view of node {reply.node_id}, which may be outdated, "
+                        f"warning: no leader responds. In the possibly outdated view of node {reply.node_id}, "
                         f"storage={name} selects the default database",
                         err=True,
                     )

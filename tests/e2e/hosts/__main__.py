@@ -10,6 +10,7 @@ import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from statistics import median
 from typing import Annotated
 
 import typer
@@ -31,8 +32,10 @@ def format_row(outcome: Outcome) -> str:
     return f"| {' | '.join([outcome.name, *pauses, outcome.health, alerts, verdict])} |"
 
 
-def run_cluster(directory: Path, layout: Layout, names: list[str], runs: int, stop: threading.Event) -> bool:
-    """Run scenarios on a new cluster, print a row for each, and return whether all met the rule."""
+def run_cluster(
+    directory: Path, layout: Layout, names: list[str], runs: int, stop: threading.Event
+) -> list[Outcome]:
+    """Run scenarios on a new cluster, print a row for each, and return their outcomes."""
     directory.mkdir()
     outcomes = []
     with Lab(directory, layout, runs=runs) as lab:
@@ -48,7 +51,21 @@ def run_cluster(directory: Path, layout: Layout, names: list[str], runs: int, st
         except Exception:
             lab.expect(False, traceback.format_exc())
         print(format_row(lab.outcome), flush=True)
-        return not any(each.shortfalls for each in (*outcomes, lab.outcome))
+        return [*outcomes, lab.outcome]
+
+
+def print_spreads(outcomes: list[Outcome]) -> None:
+    """Print the median and the range of each scenario's pauses."""
+
+    def format_spread(pauses: list[float | None]) -> str:
+        known = [each for each in pauses if each is not None]
+        return f"{median(known):.1f} s ({min(known):.1f} to {max(known):.1f}, {len(known)} runs)" if known else ""
+
+    print("\n| Scenario | Pause | etcd |\n|---|--:|--:|")
+    for name in dict.fromkeys(each.name for each in outcomes if each.pause is not None):
+        same = [each for each in outcomes if each.name == name]
+        ours, etcd = format_spread([e.pause for e in same]), format_spread([e.etcd_pause for e in same])
+        print(f"| {name} | {ours} | {etcd} |")
 
 
 def main(
@@ -58,6 +75,9 @@ def main(
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
     runs: Annotated[int, typer.Option(min=1, help="Runs of each command on each way in, per fault.")] = 20,
+    repeat: Annotated[
+        int, typer.Option(min=1, help="Runs of each scenario. Prints the spread of the pauses.")
+    ] = 1,
 ) -> None:
     """Inject partial failures into clusters on separate hosts, and print the pauses of writes and the alerts.
 
@@ -69,7 +89,7 @@ def main(
         for name, each in SCENARIOS.items():
             print(f"{name:26}{each.run.__doc__}")
         return
-    names = [name for pattern in names or ["*"] for name in fnmatch.filter(SCENARIOS, pattern)]
+    names = [name for pattern in names or ["*"] for name in fnmatch.filter(SCENARIOS, pattern)] * repeat
     missing = find_missing_balancers() if any(SCENARIOS[name].layout.has_entrances for name in names) else []
     if reason := find_skip_reason() or (missing and f"these commands are missing: {', '.join(missing)}"):
         print(f"cannot run: {reason}", file=sys.stderr)
@@ -89,13 +109,15 @@ def main(
         f"logs: {directory}\n\n| Scenario | Pause | etcd | Status | Alerts | Verdict |\n|---|--:|--:|---|---|---|"
     )
 
-    def run(number: int) -> bool:
+    def run(number: int) -> list[Outcome]:
         layout, names = clusters[number]
-        return not stop.is_set() and run_cluster(directory / f"{number}-{names[0]}", layout, names, runs, stop)
+        return [] if stop.is_set() else run_cluster(directory / f"{number}-{names[0]}", layout, names, runs, stop)
 
     with ThreadPoolExecutor(jobs) as pool:
-        results = list(pool.map(run, range(len(clusters))))
-    raise typer.Exit(not all(results))
+        outcomes = [each for found in pool.map(run, range(len(clusters))) for each in found]
+    if repeat > 1:
+        print_spreads(outcomes)
+    raise typer.Exit(stop.is_set() or any(each.shortfalls for each in outcomes))
 
 
 if __name__ == "__main__":

@@ -189,6 +189,7 @@ class Lab(ExitStack):
             members = ",".join(f"{each}=http://{each}:{ETCD_PEER_PORT}" for each in self.nodes)
             self.hosts.spawn(
                 f"etcd-{node}", node, self.etcd, f"--name={node}", f"--data-dir={node}/etcd", "--pre-vote",
+                "--heartbeat-interval=50", "--election-timeout=500",  # in milliseconds, equal to a node's defaults
                 f"--initial-cluster={members}", f"--initial-advertise-peer-urls=http://{node}:{ETCD_PEER_PORT}",
                 f"--listen-peer-urls=http://{self._listen_address(ETCD_PEER_PORT)}",
                 f"--advertise-client-urls=http://{node}:{ETCD_CLIENT_PORT}",

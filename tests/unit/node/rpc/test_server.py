@@ -278,7 +278,9 @@ def test_a_response_from_a_proxy_is_reported_as_such() -> None:
     async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         wire = Http2Connection(is_server=True, max_message_bytes=1000)
         while not wire.streams:
-            wire.receive(await reader.read(1000))
+            wire.receive(await reader.readexactly(1))
+            writer.write(b"".join(wire.outgoing))  # like Envoy, it sends its settings only after the caller's
+            wire.outgoing.clear()
         page = b"<html>502 Bad Gateway</html>"
         wire.send_headers(wire.streams[1], [(":status", "502"), ("content-type", "text/html")])
         writer.write(b"".join(wire.outgoing) + bytes((0, 0, len(page), 0, 1, 0, 0, 0, 1)) + page)
