@@ -25,7 +25,7 @@ from raftstorage.proto.auth import roles_from_uris
 from raftstorage.proto.transport import calls
 from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel
-from raftstorage.proto.transport.client_calls import ClientCall, Endpoint, TlsConfig, connect
+from raftstorage.proto.transport.client_calls import ClientCall, ClosedEarly, Endpoint, TlsConfig, connect
 from raftstorage.proto.transport.http2 import Http2Connection, encode_headers
 from raftstorage.proto.transport.tls import GUEST_NAME, Access, TlsFiles
 from raftstorage.proto.util.event_loop import new_event_loop
@@ -304,7 +304,8 @@ def test_other_servers_are_distinguished_from_nodes(message: bytes) -> None:
     async def work() -> None:
         server = await asyncio.start_server(other, "127.0.0.1", 0)
         where = server.sockets[0].getsockname()
-        assert (await refusal(await opened(where)))[0] is grpc.StatusCode.UNAVAILABLE
+        with pytest.raises(ClosedEarly):
+            await opened(where)
         server.close()
         with pytest.raises(ConnectionError, match=f"{where[1]}: Connection refused"):
             await opened(where)
@@ -359,11 +360,10 @@ def test_tls_authenticates_both_sides(tmp_path: Path, new_loop: Callable[[], asy
                 with pytest.raises(ssl.SSLCertVerificationError):
                     await opened(where, tls=wrong)
             unknown = untrusted.issue(tmp_path / "unknown", "writer", trusts=[authority])
-            with pytest.raises((ssl.SSLError, grpc.aio.AioRpcError)):
+            with pytest.raises((ssl.SSLError, ClosedEarly)):
                 await (await opened(where, tls=shows(unknown))).read()
-            assert (await refusal(await opened(where)))[0] is grpc.StatusCode.UNAVAILABLE, (
-                "a plaintext connection must be refused"
-            )
+            with pytest.raises(ClosedEarly):  # a plaintext connection must be refused
+                await opened(where)
 
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(work())
@@ -615,7 +615,8 @@ def test_an_idle_connection_is_evicted_for_a_new_one(monkeypatch: pytest.MonkeyP
             for stream in busy:
                 await stream.write(data(1))
                 assert len((await stream.read()).data) == 1
-            assert (await refusal(await opened(where)))[0] is grpc.StatusCode.UNAVAILABLE
+            with pytest.raises(ClosedEarly):
+                await opened(where)
 
     asyncio.run(work())
 
