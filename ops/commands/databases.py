@@ -10,11 +10,12 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.gc_marker import is_or_was_marked
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
-from raftstorage.node.diagnostics.status import describe_no_reply, leader_of
+from raftstorage.node.diagnostics.status import describe_no_reply
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin.polling import STATUS_TIMEOUT_SECONDS, query_cluster
 from raftstorage.ops.admin.status import print_database_table
 from raftstorage.ops.admin.status_json import database_as_json
+from raftstorage.ops.admin.views import describe_unconfirmed_view, view_as_json
 from raftstorage.ops.arguments.database import DatabaseCommand, database_option
 from raftstorage.ops.arguments.options import JsonOption, LeaderTimeout, NodeTimeout
 from raftstorage.ops.connect.clusters import open_cluster
@@ -110,10 +111,10 @@ def list_(
     databases = summarize_databases(statuses)
     if not databases:
         raise CommandError("cannot list the databases: the cluster runs a release without named databases")
-    if leader_of(statuses) is None:
-        echo("warning: no leader responds, so this list may be outdated", err=True)
+    if warning := describe_unconfirmed_view(statuses):
+        echo(f"warning: {warning}", err=True)
     if as_json:
-        print_json({"databases": [database_as_json(each) for each in databases]})
+        print_json({"databases": [database_as_json(each) for each in databases], "view": view_as_json(statuses)})
     else:
         print_database_table(databases, Console())
 
