@@ -120,8 +120,10 @@ def test_a_denied_caller_is_told_so_and_is_logged_once(
             done = CliRunner().invoke(app, [*path.split(), "--database", location, "--tls", str(tls)])
             assert done.exit_code and "denied" in done.output, done.output
             assert not re.search("unavailable|respond|no answer|use --tls", done.output), done.output
-    (record,) = [each for each in caplog.records if each.getMessage().startswith("refused ")]
-    assert vars(record)["by"] == name and "role" in record.message
+    records = [each for each in caplog.records if each.getMessage().startswith("refused ")]
+    # A command first asks the node to identify itself, which is denied to a caller without any role.
+    assert len(records) == len({each.message for each in records}) == (1 if roles else 2)
+    assert all(vars(each)["by"] == name and "role" in each.message for each in records)
 
 
 def test_the_certificate_that_expires_first_is_exported_while_its_client_is_connected(
