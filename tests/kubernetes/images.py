@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -11,12 +12,12 @@ from pathlib import Path
 
 from raftstorage.proto import SOFTWARE_VERSION
 
-ROOT = Path(__file__).parents[2]
+from tests.kubernetes import manual
+from tests.kubernetes.manual import ROOT
+
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
-PLONE_NAME = "docker.io/library/plone-site:1"
-PLONE = ROOT / "helm" / "examples" / "plone"
 #: The commit of the release from which the check `upgrade` starts, and the tag of its image.
-PREVIOUS, PREVIOUS_TAG = "5cdf5d03", "previous"
+PREVIOUS, PREVIOUS_TAG = "ae4fd585", "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
@@ -29,6 +30,16 @@ int main(void) {
 }
 """
 BASE = "localhost/raftstorage-base:bookworm"
+#: A mock of `docker`, which builds on the image $BASE with buildah, and pushes to the file $ARCHIVE.
+MOCK_DOCKER = """
+docker() {
+    case $1 in
+        build) buildah bud -q --isolation=chroot --build-arg="PYTHON=$BASE" "${@:2}" ;;
+        push) buildah push -q "$2" "docker-archive:$ARCHIVE:$2" ;;
+        *) return 1 ;;
+    esac
+}
+"""
 
 
 def pause(cache: Path) -> Path:
@@ -61,15 +72,22 @@ def _build_product(checkout: Path, wheels: Path, name: str, archive: Path, base:
 
 
 def plone(archive: Path, base: str) -> None:
-    """Build the image of the Plone example, with the commands in its Containerfile."""
-    cache = archive.parent
-    (written,) = re.findall(r"pip wheel -w \S+ (.+)", (PLONE / "Containerfile").read_text())
-    with tempfile.TemporaryDirectory(dir=cache) as name:
-        context = shutil.copytree(PLONE, Path(name, "plone"), ignore=shutil.ignore_patterns("wheels"))
-        shutil.rmtree(ROOT / "build" / "lib", ignore_errors=True)
-        _run(sys.executable, "-m", "pip", "wheel", "-q", "-w", str(context / "wheels"), *written.split())
-        python = f"--build-arg=PYTHON={base or _debian(cache)}"
-        _build(context / "Containerfile", context, PLONE_NAME, archive, python)
+    """Run the manual's commands for the Plone image in a copy of the checkout, with an empty pip cache."""
+    with tempfile.TemporaryDirectory(dir=archive.parent) as name:
+        checkout = Path(name, "checkout")
+        files = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")[:-1]
+        for file in files:
+            (checkout / file).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / file, checkout / file, follow_symlinks=False)
+        archive.unlink(missing_ok=True)
+        variables = {
+            "PIP_CACHE_DIR": str(Path(name, "pip")),
+            "PIP_QUIET": "1",
+            "BASE": base or _debian(archive.parent),
+            "ARCHIVE": str(archive),
+        }
+        script = MOCK_DOCKER + manual.block("docker push REGISTRY/plone-site")
+        subprocess.run(["bash", "-ec", script], cwd=checkout, env=os.environ | variables, check=True)
 
 
 def previous(archive: Path, base: str) -> None:

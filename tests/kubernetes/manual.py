@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import textwrap
+from pathlib import Path
 
 import yaml
 
 from tests.kubernetes.api import Object
-from tests.kubernetes.images import ROOT
 
+ROOT = Path(__file__).parents[2]
 #: The values of the manual's placeholders. The image is imported under the name that Docker Hub would give it.
 PLACEHOLDERS = {"REGISTRY": "docker.io/library", "BUCKET": "backups"}
 #: A glob pattern for the pages on the chart, which are searched as one page.

@@ -73,7 +73,6 @@ def check_plone(objects: Release) -> None:
     registry = manual.PLACEHOLDERS["REGISTRY"]
     release.sh(f"sed -i 's|REGISTRY|{registry}|; s|objects-|hosted-|' helm/examples/plone/*.yaml")
     release.sh(manual.block("plone-admin", PASSWORD=PASSWORD))
-    release.sh("kubectl rollout status deployment/plone")
     eventually(
         lambda: release.sh("iptables-save -t nat | grep -c 'default/plone:http ->' || true") != "0\n",
         "the service",

@@ -122,7 +122,12 @@ def check_restore(objects: Release) -> None:
         "restore": source | {"encryptionSecretName": "late"},
         "backup": backup | {"to": "s3://backups/found"},
     }
-    release.install(values=values | {"databases": ["shop", "blog", "wiki"]})
+    release.install("--wait", values=values | {"databases": ["shop", "blog", "wiki"]})
+    status = release.sh(
+        f"kubectl exec {release.fullname}-0 -- raftstorage status --addresses localhost:7441 || true"
+    )
+    assert "unavailable" in status and "restore" in status
+    assert release.metric(release.leader(), "raftstorage_node_awaits_restore") == 1
     with pytest.raises(ClientDisconnected, match="until it has been restored"):
         release.open(wait_timeout=5)
     release.sh(manual.span("secret generic encryption").replace("generic encryption", "generic late"))
@@ -144,6 +149,7 @@ def check_restore(objects: Release) -> None:
     in_place = manual.span("--in-place", TIME=f"'{later}'").replace("backups/objects", "backups/found")
     release.toolbox(f"{in_place} --yes")
     assert read("shop", "blog") == ["later", "mistake"]
+    assert "healthy" in release.raftstorage("status")
     release.uninstall()
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 from tests.kubernetes import manual
 from tests.kubernetes.checks import CHECKS, EXCLUSIVE, LANES, WITH_OBJECT_STORE
 from tests.kubernetes.images import NAME as IMAGE
-from tests.kubernetes.images import ROOT
 from tests.kubernetes.machine import Machine, eventually
 from tests.kubernetes.recovery import object_store
 from tests.kubernetes.release import NAMESPACE, Release, report
@@ -46,7 +45,7 @@ def run_lane(objects: Release, names: Iterable[str]) -> bool:
 
 def install(objects: Release) -> None:
     """Enforce Pod Security `restricted`, and install the manual's release with TLS."""
-    shutil.copytree(ROOT / "helm", objects.directory / "helm")
+    shutil.copytree(manual.ROOT / "helm", objects.directory / "helm")
     eventually(
         lambda: objects.api.status("GET", f"{NAMESPACE}/serviceaccounts/default") == 200,
         "the default service account",
