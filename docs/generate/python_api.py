@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator, Mapping
-from functools import cached_property
+from functools import cache, cached_property
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -17,7 +19,6 @@ from .markdown import code, format_default, format_docstring, table
 PACKAGES = (client, collections)
 #: Members that only RaftStorage's own modules, `persistent` and `transaction` call.
 INTERNAL_MEMBERS = {
-    "BackupStorage": "latest_transactions revisions",
     "ChangeFeed": "on_commit on_unknown_changes",
     "ClientStorage": "contended_commits detach_after_fork discard_pending get_pending_record load_many_local "
     "uses_reservations",
@@ -30,17 +31,24 @@ INTERNAL_MEMBERS = {
         get_loaded is_changing is_committing newTransaction new_objects open referenced_database_name register
         registered release set_load_source setstate""",
     "Database": "connect_secondary detach_after_fork mark_referenced return_connection undo_with_metadata",
-    "MemoryStorage": "detach_after_fork discard_pending get_pending_record",
 }
+#: The methods of these storages only implement ZODB's interfaces, so they have no entries.
+PLAIN_STORAGES = ("BackupStorage", "MemoryStorage")
+#: The methods of ClientStorage about which there is nothing to add to ZODB's interfaces.
+PLAIN_METHODS = ("getName", "isReadOnly", "registerDB", "sortKey", "supportsUndo", "temporaryDirectory")
+EXAMPLES_FILE = Path(__file__).with_name("api_examples.txt")
 MAX_SIGNATURE_COLUMNS = 100
 INTRODUCTION = """\
 The classes and functions that applications use. Errors are listed under [Exceptions](exceptions.md). For an
-introduction, read [Objects and transactions](../guide/objects.md)."""
+introduction, read [ZODB and Zope](../guide/zodb.md) or [Objects and transactions](../guide/objects.md).
+The storages implement [ZODB's interfaces](https://zodb.org/en/latest/reference/storages.html).
+
+The examples assume a node at `127.0.0.1:7441`, and start with this code:"""
 FORMER_NAMES = "These names from earlier releases still work."
 
 
 def render() -> list[str]:
-    blocks = ["# Python API", INTRODUCTION]
+    blocks = ["# Python API", INTRODUCTION, *_format_example("setup")]
     for package in PACKAGES:
         exported = {name: each for name, each in exported_objects(package).items() if not is_exception(each[0])}
         blocks += [f"## {package.__name__}", ", ".join(f"[`{name}`](#{name.lower()})" for name in exported)]
@@ -48,6 +56,18 @@ def render() -> list[str]:
             # Describe our fallback instead of ZODB's Blob, so that the page does not depend on ZODB's version.
             blocks += [f"### {name}", *_describe(name, Blob if name == "Blob" else value)]
     return [*blocks, "## Former names", FORMER_NAMES, table(("Former name", "Current name"), _list_aliases())]
+
+
+@cache
+def read_examples() -> dict[str, str]:
+    """Return the doctest of each entry that has one, by the entry's name."""
+    _, *parts = re.split(r"^# (\S+)\n", EXAMPLES_FILE.read_text(), flags=re.MULTILINE)
+    return {name: example.strip() for name, example in zip(parts[::2], parts[1::2], strict=True)}
+
+
+def _format_example(name: str) -> Iterator[str]:
+    if example := read_examples().get(name):
+        yield f"```pycon\n{example}\n```"
 
 
 def _list_aliases() -> Iterator[tuple[str, str]]:
@@ -91,18 +111,20 @@ def _is_ours(value: object) -> bool:
 
 def _describe(name: str, value: Any) -> Iterator[str]:
     if not isinstance(value, type):
-        yield from (_format_signature(name, value), format_docstring(value.__doc__))
+        yield from (_format_signature(name, value), format_docstring(value.__doc__), *_format_example(name))
         return
     if _is_ours(value.__init__):
         yield _format_signature(name, value.__init__)
     elif issubclass(value, tuple):
         yield f"A named tuple with the fields {', '.join(map(code, value._fields))}."
-    yield format_docstring(value.__doc__)
+    yield from (format_docstring(value.__doc__), *_format_example(name))
     for key, member, _ in _documented_members(name, value):
+        if name in PLAIN_STORAGES or key in PLAIN_METHODS:
+            continue
         function = _unwrap(member)
         yield f"#### {name}.{key}"
         yield "Property." if isinstance(member, property | cached_property) else _format_signature(key, function)
-        yield format_docstring(function.__doc__)
+        yield from (format_docstring(function.__doc__), *_format_example(f"{name}.{key}"))
 
 
 def _documented_members(name: str, cls: type) -> Iterator[tuple[str, Any, list[str]]]:
