@@ -35,9 +35,14 @@ nav:
   - Home: index.md
   - Getting started:
       - Installation: getting-started/installation.md
-      - "Tutorial: your first database": getting-started/first-database.md
       - "Tutorial: a three-node cluster": getting-started/three-node-cluster.md
+      - "Tutorial: your first database": getting-started/first-database.md
   - Developer guide:
+      - Using ZODB and Zope: guide/zodb.md
+      - Using Plone: guide/plone.md
+      - Moving a Plone site: guide/moving-plone.md
+      - Moving a ZEO site to a cluster: guide/from-zeo.md
+      - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
       - Objects and transactions: guide/objects.md
       - Collections: guide/collections.md
       - Supported classes and values: guide/supported-values.md
@@ -50,12 +55,7 @@ nav:
       - Schema migrations: guide/migrations.md
       - Embedded mode: guide/embedded.md
       - Web servers and forking: guide/web-servers.md
-      - Using ZODB and Zope: guide/zodb.md
-      - Using Plone: guide/plone.md
       - Testing your application: guide/testing.md
-      - Moving a Plone site: guide/moving-plone.md
-      - Moving a ZEO site to a cluster: guide/from-zeo.md
-      - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
   - Operations guide:
       - Deploying with systemd: operations/systemd.md
       - Deploying on Kubernetes: operations/kubernetes.md

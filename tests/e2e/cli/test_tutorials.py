@@ -1,4 +1,4 @@
-"""Runs the two tutorials in docs/getting-started, and compares the output with what they print."""
+"""Runs the two tutorials and the examples of the README and the home page, and checks their output."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
 from raftstorage.ops.local import free_ports
 
-TUTORIALS = Path(__file__).parents[3] / "docs" / "getting-started"
+ROOT = Path(__file__).parents[3]
+TUTORIALS = ROOT / "docs" / "getting-started"
 ENVIRONMENT = os.environ | {
     "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
     "PYTHONUNBUFFERED": "1",
@@ -101,3 +103,14 @@ def test_cluster_tutorial(disk_directory: Path) -> None:
             cluster.terminate()
             cluster.communicate(timeout=60)
     assert cluster.returncode == 0
+
+
+@pytest.mark.parametrize(("page", "output"), [("README.md", "hello\n"), ("docs/index.md", "")])
+def test_front_page_examples(page, output, cluster, tmp_path):
+    source = "\n".join(re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL))
+    source, count = re.subn(r"127\.0\.0\.1:7441[\d.:,]*", cluster.addresses, source)
+    assert count
+    done = subprocess.run(
+        [sys.executable, "-c", source], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
+    assert (done.returncode, done.stdout) == (0, output), done.stderr

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
-
-README = Path(__file__).parents[3] / "README.md"
 
 #: Runs before any other import. It removes Linux-only functions and /proc, lowers the open file limit, and counts
 #: F_FULLFSYNC calls.
@@ -48,6 +45,9 @@ fcntl.fcntl = control
 """
 
 WITH_BLOBS = """
+import raftstorage.client
+with raftstorage.client.open("embedded:data/one") as db, db.transaction() as connection:
+    connection.root["car"] = "Beetle 1303"
 import ZODB
 from raftstorage.client import ClientStorage
 from ZODB.blob import Blob
@@ -59,17 +59,13 @@ assert len(full_syncs) >= before + 2, full_syncs  # the blob here, and the log
 db.close()
 db = ZODB.DB(ClientStorage("embedded:data/one", blob_dir="other", cache_path="cache"))
 with db.transaction() as connection, connection.root()["picture"].open() as file:
-    print(connection.root()["beetle"].name, len(file.read()))
+    print(connection.root()["car"], len(file.read()))
 db.close()
 """
 
 
-def test_the_readmes_example_with_blobs_on_an_embedded_database(tmp_path: Path) -> None:
-    module, example = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[:2]
-    (tmp_path / "cars.py").write_text(module)
-    example, replacements = re.subn(r'open\("[^"]*"', 'open("embedded:data/one"', example)
-    assert replacements == 1
-    (tmp_path / "example.py").write_text(SIMULATE_MACOS + example + WITH_BLOBS)
+def test_both_apis_with_blobs_on_an_embedded_database(tmp_path: Path) -> None:
+    (tmp_path / "example.py").write_text(SIMULATE_MACOS + WITH_BLOBS)
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "example.py"], capture_output=True, text=True, timeout=120, cwd=tmp_path
     )
