@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 #: Allocations between two garbage collections of the youngest generation. Python's default of 700 costs tests that
 #: build many objects up to a quarter of their time.
 GC_THRESHOLD = 10_000
+MAX_TIMEOUT_SECONDS, THOROUGH_TIMEOUT_SECONDS = 600, 7200
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -69,6 +70,16 @@ def _interleave_directories(items: list[pytest.Item]) -> list[pytest.Item]:
     return [item for _, tests in sorted(placed, key=lambda each: each[0]) for item in tests]
 
 
+def _limit_duration(item: pytest.Item) -> None:
+    """Extend the timeout in a thorough run. Refuse a test without a timeout, or one that could stall CI."""
+    if item.get_closest_marker("soak"):
+        return
+    if item.config.option.thorough:
+        item.add_marker(pytest.mark.timeout(THOROUGH_TIMEOUT_SECONDS), append=False)
+    elif (mark := item.get_closest_marker("timeout")) and not 0 < mark.args[0] <= MAX_TIMEOUT_SECONDS:
+        raise pytest.UsageError(f"{item.nodeid} needs a timeout of 1 to {MAX_TIMEOUT_SECONDS} seconds")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect soak tests unless `-m` mentions them, and thorough tests unless `--thorough` is given."""
     left_out = set()
@@ -80,6 +91,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if marked:
         config.hook.pytest_deselected(items=marked)
         items[:] = [item for item in items if item not in marked]
+    for item in items:
+        _limit_duration(item)
     if "PYTEST_XDIST_WORKER" in os.environ:
         items[:] = _interleave_directories(items)
 
@@ -110,6 +123,7 @@ def _restore_sigint() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     _restore_sigint()
     _partition_ports()
+    config.pluginmanager.import_plugin("tests.support.watchdog")
     gc.set_threshold(GC_THRESHOLD)
     # Disable Hypothesis' deadlines: a slow example on a busy host is not a failure.
     settings.register_profile("untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])

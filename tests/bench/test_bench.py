@@ -17,7 +17,7 @@ from tests.support.commands import run_command
 BENCH = [sys.executable, "-m", "raftstorage.ops.cli", "bench"]
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(600)
 def test_every_job_is_measured_on_every_system(tmp_path: Path) -> None:
     path = tmp_path / "performance.md"
     done = subprocess.run(

@@ -11,7 +11,7 @@ COUNT = 60
 TOLERANCE, ROUNDS = 1.1, 4
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(600)
 def test_commits_and_loads_stay_within_call_budgets() -> None:
     found: dict[str, float] = {}
     for _ in range(ROUNDS):

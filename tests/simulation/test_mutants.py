@@ -19,7 +19,7 @@ def caught(name: str) -> tuple[int, str]:
     pytest.fail(f"{name} survives {SEEDS} seeds")
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", [mutant.__name__ for mutant in MUTANTS])
 def test_every_mutant_is_caught(name: str) -> None:
     caught(name)

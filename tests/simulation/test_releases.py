@@ -12,7 +12,7 @@ SEED_COUNT = 15
 SEEDS = 300
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 def test_releases_keep_what_they_committed() -> None:
     outcomes = {seed: run_one(seed) for seed in range(SEED_COUNT)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
@@ -22,7 +22,7 @@ def test_releases_keep_what_they_committed() -> None:
     assert sum(each.entries for each in outcomes.values()) > 20 * SEED_COUNT
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_every_mutant_is_caught(name: str) -> None:
     remembered = CAUGHT[name]

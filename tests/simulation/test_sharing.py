@@ -12,7 +12,7 @@ SEED_COUNT = 15
 SEEDS = 300
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 def test_processes_that_share_a_directory_make_progress_and_lose_nothing() -> None:
     outcomes = {seed: run_one(seed) for seed in range(SEED_COUNT)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
@@ -20,7 +20,7 @@ def test_processes_that_share_a_directory_make_progress_and_lose_nothing() -> No
     assert sum(each.commits for each in outcomes.values()) > 50 * SEED_COUNT
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_every_mutant_is_caught(name: str) -> None:
     for seed in sorted(range(SEEDS), key=lambda seed: seed != CAUGHT[name]):

@@ -89,7 +89,7 @@ def test_a_seed_passes(number: int) -> None:
     assert not run(number).failure
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}
     assert {seed: result.failure for seed, result in results.items() if result.failure} == {}

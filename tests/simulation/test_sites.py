@@ -32,7 +32,7 @@ def run() -> Iterator[Run]:
         yield lambda *arguments, scenario=run_one: pool.apply(scenario, arguments)
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 def test_sites_keep_their_guarantees(run: Run) -> None:
     outcomes = {seed: run(seed) for seed in range(SEED_COUNT)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
@@ -41,7 +41,7 @@ def test_sites_keep_their_guarantees(run: Run) -> None:
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
     for seed in sorted(range(SEEDS), key=lambda seed: seed != CAUGHT[name]):
@@ -54,14 +54,14 @@ def test_runs_are_deterministic(run: Run) -> None:
     assert run(0) == run(0) != run(1)
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 def test_at_most_one_of_many_sites_accepts_writes(run: Run) -> None:
     outcomes = {seed: run(seed, scenario=run_many_sites) for seed in range(MANY_SITES_SEEDS)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
     assert sum(each.counts["promotions"] for each in outcomes.values())
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MANY_SITES_MUTANTS)
 def test_a_second_primary_is_detected(run: Run, name: str) -> None:
     _, known_seed = MANY_SITES_MUTANTS[name]

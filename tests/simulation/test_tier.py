@@ -35,7 +35,7 @@ def test_the_blob_tier_keeps_its_guarantees(run: Run) -> None:
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
     known_seed, message = MUTANTS[BY_NAME[name]]

@@ -146,7 +146,7 @@ def packages_of(db: Any, on_package: Callable[[int], None] = lambda n: None) -> 
                 connection.cacheMinimize()
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(600)
 def test_package_index_is_imported_read_and_exported_unchanged(
     index: tuple[Path, int], cluster: LocalCluster, disk_directory: Path
 ) -> None:

@@ -1,6 +1,6 @@
 """No commit is lost when all nodes are repeatedly killed under load and restarted in random order.
 
-For a longer run: `pytest tests/e2e/cluster/test_cold_restarts.py --cold-restarts 50`.
+For a longer run: `pytest tests/e2e/cluster/test_cold_restarts.py --cold-restarts 50 --timeout 3600`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
 
-@pytest.mark.timeout(1800)
 def test_cold_restarts_lose_nothing(
     cluster: LocalCluster, start_writers: Callable[..., Any], request: pytest.FixtureRequest, rng: random.Random
 ) -> None:

@@ -29,7 +29,6 @@ from tests.support.commits import commit_blob
 from tests.support.engines import RocksEngine
 
 
-@pytest.mark.timeout(0)
 def test_one_to_five_and_back_under_load_and_kills(
     start_cluster: Callable[..., LocalCluster],
     start_writers: Callable[..., Any],

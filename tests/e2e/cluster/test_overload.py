@@ -4,7 +4,8 @@ Where the excess load waits depends on the bottleneck. If it is the leader's CPU
 back in the clients, where they time out. If it is replication, the leader's backlog fills, and the leader rejects
 commits. The first test allows both cases, and the second test forces the latter.
 
-`--overload-seconds` extends the overload. `--thorough` runs long enough for unbounded growth to show.
+`--overload-seconds` and `--timeout` extend the overload. `--thorough` runs long enough for unbounded growth to
+show.
 """
 
 from __future__ import annotations
@@ -148,7 +149,6 @@ class NodeMonitor:
                         self.fullest[queue] = max(self.fullest.get(queue, (0.0, 0.0)), (size, bound))
 
 
-@pytest.mark.timeout(0)
 def test_ten_times_the_sustainable_load(
     start_cluster: Callable[..., LocalCluster],
     open_storage: Callable[..., ClientStorage],

@@ -139,7 +139,7 @@ def test_each_cluster_of_a_release_has_its_own_continuous_backup(helm: str, tmp_
     assert max(len(name) for kind, name in manifests if kind == "CronJob") <= 52
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_release_is_backed_up_and_restored(helm: str, pods: Kubelet) -> None:
     """The Jobs have a read-only certificate and root file system. The test restore also mounts the backup
     read-only.
@@ -178,7 +178,7 @@ def test_release_is_backed_up_and_restored(helm: str, pods: Kubelet) -> None:
     assert "42" in pods.ask(["raftstorage", "shell", ADDRESS, "--command=print(root.answer)"])
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_backup_to_a_bucket_uses_the_keys_from_a_secret(helm: str, tmp_path: Path) -> None:
     with closing(ObjectStore()) as store, closing(Pods(tmp_path)) as pods:
         store.make_bucket("ours")

@@ -26,7 +26,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
         pods.close()
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_three_to_five_to_three_over_tls(
     helm: str,
     pods: Pods,
@@ -96,7 +96,7 @@ def test_three_to_five_to_three_over_tls(
     assert "committed and read back" in pods.do(three, "test")
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_leading_bootstrap_member_that_lost_its_volume_rejoins(
     helm: str, pods: Pods, start_writers: Callable[..., Any]
 ) -> None:
@@ -120,7 +120,7 @@ def test_leading_bootstrap_member_that_lost_its_volume_rejoins(
     writers.check()
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_empty_bootstrap_member_waits_for_the_others(
     helm: str, pods: Pods, start_writers: Callable[..., Any]
 ) -> None:
@@ -142,7 +142,7 @@ def test_empty_bootstrap_member_waits_for_the_others(
     writers.check()
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_single_bootstrap_member_checks_the_nodes_added_later(helm: str, pods: Pods) -> None:
     one_pod = parse(template(helm, values(replicaCount=1)))
     pods.start(one_pod, 0)
@@ -177,7 +177,7 @@ def common_last_tid(pods: Pods) -> str:
     return last.pop() if len(last) == 1 else ""
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_release_is_recovered_from_one_volume(helm: str, pods: Pods, start_writers: Callable[..., Any]) -> None:
     """Follows docs/operations/quorum-loss.md with the last pod's volume, as if the others were lost."""
     three = pods.install(helm)
@@ -207,7 +207,7 @@ def test_release_is_recovered_from_one_volume(helm: str, pods: Pods, start_write
     writers.check()
 
 
-@pytest.mark.timeout(0)
+@pytest.mark.timeout(600)
 def test_accidentally_bootstrapped_database_yields_to_the_cluster(
     helm: str, pods: Pods, start_writers: Callable[..., Any]
 ) -> None:

@@ -89,12 +89,12 @@ def try_points(request, rng, model, disturb, *, always):
     assert reached > 0  # timing decides about some branches, such as whether a thread has to wait
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(600)
 def test_exception_at_each_line(request, rng, kind, outcome, model):
     try_points(request, rng, model, model.interrupt_at, always=ALWAYS_INTERRUPTED.get((kind, outcome), ()))
 
 
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(600)
 def test_thread_switch_at_each_line(request, rng, kind, outcome, model):
     always = (
         ("InvalidationQueue._deliver_entry", "InvalidationQueue._deliver_own", "InvalidationQueue.finish")

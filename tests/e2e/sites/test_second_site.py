@@ -491,7 +491,7 @@ def test_sites_with_different_cas(
     assert site.status(0).followed.stopped
 
 
-@pytest.mark.parametrize("steps", [6, pytest.param(60, marks=[pytest.mark.thorough, pytest.mark.timeout(1800)])])
+@pytest.mark.parametrize("steps", [6, pytest.param(60, marks=pytest.mark.thorough)])
 def test_random_sequence_of_faults(
     steps: int,
     start_cluster: Callable[..., LocalCluster],
