@@ -23,6 +23,8 @@ POLL_SECONDS = 0.2
 #: How long a leader may take for a read, before the command looks for another leader.
 MAX_READ_SECONDS = 5.0
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+#: Part of a follower's refusal of a change, in all releases.
+_NOT_LEADER = "is not the leader"
 #: gRPC status codes that mean the request was rejected and nothing was changed.
 REJECTION_CODES = frozenset(
     {
@@ -43,8 +45,8 @@ class NoLeader(CommandError):
     """No leader was found through the given addresses."""
 
 
-def _find_leader(client: StatusClient, timeout: float) -> str:
-    """Return the address of a node that calls itself the leader. The client keeps its connection to that node.
+def _find_leader(client: StatusClient, timeout: float) -> tuple[str, int]:
+    """Return the address and id of a node that calls itself the leader. The client keeps its connection to it.
 
     Raises NoLeader after `timeout` seconds. Raises CommandError if the nodes belong to different clusters, or all
     of them deny access.
@@ -62,8 +64,8 @@ def _find_leader(client: StatusClient, timeout: float) -> str:
         reported = client.query(seconds, find_unqueried_members(statuses, leaders=True))
         clusters = group_by_cluster(statuses)
         statuses += [_reject_stranger(client, each, clusters) for each in reported]
-        if (leader := leader_of(statuses)) is not None:
-            return leader.address
+        if (leader := leader_of(statuses)) is not None and leader.reply is not None:
+            return leader.address, leader.reply.node_id
         if time.monotonic() > deadline:
             reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
             raise NoLeader(f"no leader was found ({reasons})")
@@ -102,20 +104,23 @@ def call_leader(
     Raises CommandError if the leader rejects the request or does not respond.
 
     A `read_only` call follows a read barrier, so that a deposed leader cannot answer it. It is retried on the next
-    leader until `timeout` seconds have passed. A change is sent only once, because it may already have been
-    applied and then reverted by another operator.
+    leader until `timeout` seconds have passed. A change is sent to a leader only once, because it may already
+    have been applied and then reverted by another operator.
     """
     deadline = time.monotonic() + timeout
     while True:
         with StatusClient(addresses) as client:
-            leader = _find_leader(client, deadline - time.monotonic())
+            leader, leader_id = _find_leader(client, deadline - time.monotonic())
             try:
                 if read_only:
-                    _pass_read_barrier(client, leader, min(timeout, MAX_READ_SECONDS))
-                seconds = min(timeout, MAX_READ_SECONDS) if read_only else timeout
-                return client.call_connected(leader, method, request, seconds)
+                    return _read_after_barrier(client, leader, leader_id, method, request, timeout)
+                return client.call_connected(leader, method, request, timeout)
             except grpc.aio.AioRpcError as error:
                 code, details = error.code(), error.details()
+        # A gRPC proxy may have sent the call to a follower, which has changed nothing.
+        if code in REJECTION_CODES and _NOT_LEADER in (details or "") and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+            continue
         if code in REJECTION_CODES:
             raise CommandError(f"refused: {details}")
         description = f"{leader}: {code.name}: {details}"
@@ -126,13 +131,22 @@ def call_leader(
         time.sleep(POLL_SECONDS)
 
 
-def _pass_read_barrier(client: StatusClient, leader: str, timeout: float) -> None:
-    """Wait until a majority has confirmed that the node has every commit. Raises AioRpcError."""
+def _read_after_barrier(
+    client: StatusClient, leader: str, leader_id: int, method: str, request: Any, timeout: float
+) -> Any:
+    """Call a method once a majority has confirmed that the leader has every commit. Raises AioRpcError."""
+
+    def is_from_leader(reply: Any) -> bool:
+        # A MembersReply does not identify its sender.
+        return bool((reply.leader_id if isinstance(reply, pb.MembersReply) else reply.node_id) == leader_id)
+
+    seconds = min(timeout, MAX_READ_SECONDS)
     try:
-        client.call_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), timeout)
+        client.read_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), seconds, is_from_leader)
     except grpc.aio.AioRpcError as error:
         if error.code() not in REJECTION_CODES:  # a release without named databases does not have this call
             raise
+    return client.read_connected(leader, method, request, seconds, is_from_leader)
 
 
 def list_members(addresses: Sequence[str], timeout: float) -> pb.MembersReply:

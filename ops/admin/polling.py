@@ -109,6 +109,12 @@ class StatusClient:
         """
         return self._run(getattr(self._channels[address].stub, method)(request, timeout=timeout))
 
+    def read_connected(
+        self, address: str, method: str, request: Any, timeout: float, accepts: Callable[[Any], bool]
+    ) -> Any:
+        """Like `call_connected`, for a method that changes nothing. See `AdminChannel.read`."""
+        return self._run(self._channels[address].read(method, request, timeout, accepts))
+
     def query(
         self,
         timeout: float = 2.0,
@@ -172,6 +178,8 @@ class StatusClient:
                     self._channels[address] = await self._connect(address, access, seconds)
                     if self._channels[address].is_relayed:
                         self.relayed.add(address)
+                if method == "Status":
+                    return await self._channels[address].read(method, request, seconds)
                 return await getattr(self._channels[address].stub, method)(request, timeout=seconds)
             except grpc.aio.AioRpcError as error:
                 # Drop the channel, because a restarted pod has a new IP address under the same name.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -150,29 +150,37 @@ async def _verify_node(node: NodeResult, request: pb.VerifyRequest, seconds: flo
     """Verify one node, and store the result in `node`. Retries while the node lags, packs or restarts."""
     deadline = time.monotonic() + min(seconds, UNREACHABLE_SECONDS)  # extended once the node has responded
     overdue, has_responded = OVERDUE_SECONDS, False
-    while True:
-        try:
-            channel = await _connect(node, access)
-            if not has_responded:
-                has_responded, deadline = True, time.monotonic() + seconds
-            async with channel.resources, aclosing(channel.stub.Verify(request)) as reports:
-                while (report := await _read_report(node, reports, seconds, overdue, access)) is not None:
-                    node.report = report
-                    node.problems += report.problems
-                    node.error = ""
-                    deadline = time.monotonic() + seconds
-            return
-        except grpc.aio.AioRpcError as error:
-            code = error.code()
-            is_refused = code is grpc.StatusCode.FAILED_PRECONDITION
-            node.error = str(error.details()) if is_refused else error_status(error, node.address).error
-            node.problems.clear()
-            node.report = pb.VerifyReport()
-            if code is grpc.StatusCode.CANCELLED:
-                overdue *= 2  # the node may just report slowly
-            if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
+    channel: AdminChannel | None = None
+    async with AsyncExitStack() as resources:
+        while True:
+            try:
+                if channel is None:
+                    channel = await _connect(node, access)
+                    await resources.enter_async_context(channel.resources)
+                if not has_responded:
+                    has_responded, deadline = True, time.monotonic() + seconds
+                async with aclosing(channel.stub.Verify(request)) as reports:
+                    while (report := await _read_report(node, reports, seconds, overdue, access)) is not None:
+                        node.report = report
+                        node.problems += report.problems
+                        node.error = ""
+                        deadline = time.monotonic() + seconds
                 return
-        await asyncio.sleep(RETRY_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                code = error.code()
+                is_refused = code is grpc.StatusCode.FAILED_PRECONDITION
+                node.error = str(error.details()) if is_refused else error_status(error, node.address).error
+                node.problems.clear()
+                node.report = pb.VerifyReport()
+                if code is grpc.StatusCode.CANCELLED:
+                    overdue *= 2  # the node may just report slowly
+                if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
+                    return
+                # Keep the connection to a node that is only busy or behind.
+                if code is grpc.StatusCode.CANCELLED or (channel is not None and not channel.is_open()):
+                    channel = None
+                    await resources.aclose()
+            await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _connect(node: NodeResult, access: Access | None) -> AdminChannel:

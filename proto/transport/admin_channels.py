@@ -9,7 +9,8 @@ address may lead to another cluster, which may even have the same id.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Any, NamedTuple
 
@@ -23,9 +24,6 @@ from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, dial_first
 from .relay import Route
 from .tls import Access
 
-#: How long a command waits for an identity before it overlaps another connection. A proxy that speaks HTTP/2
-#: answers for a hung backend until this step.
-IDENTIFY_REDIAL_SECONDS = 0.5
 #: The end of the error for a member's address at which another node responds.
 WRONG_NODE = "leads to another node from here"
 #: A status that comes from a proxy or from a broken connection, and so does not show that a node runs.
@@ -59,8 +57,39 @@ class AdminChannel(NamedTuple):
 
     address: str
     stub: Any
+    is_open: Callable[[], bool]
     is_relayed: bool
+    #: The address was not known to be a member's own, so it may be a load balancer's.
+    may_be_shared: bool
     resources: AsyncExitStack
+
+    async def read(
+        self, method: str, request: Any, seconds: float, accepts: Callable[[Any], bool] = lambda reply: True
+    ) -> Any:
+        """Call a method that changes nothing, and return the first response that `accepts` returns True for.
+
+        A gRPC proxy chooses a backend for each call, so calls to a shared address overlap as connections do.
+        """
+
+        async def call(attempt: Attempt[str, Any]) -> Any:
+            attempt.start_step(seconds, 0.0 if self.may_be_shared else math.inf)
+            if not accepts(reply := await getattr(self.stub, method)(request)):
+                raise _OtherNode
+            return reply
+
+        failures: dict[str, Exception] = {}
+        with suppress(NoConnection):
+            won = await dial_first(
+                lambda: [self.address], call, failures, may_differ=lambda error: isinstance(error, _OtherNode)
+            )
+            return won.result
+        if isinstance(error := failures[self.address], TimeoutError):
+            raise rpc_error("the node did not respond in time", grpc.StatusCode.DEADLINE_EXCEEDED)
+        raise rpc_error("another node has responded") if isinstance(error, _OtherNode) else _as_rpc_error(error)
+
+
+class _OtherNode(Exception):
+    """A response has come from another node than the caller needs."""
 
 
 async def open_admin_channel(
@@ -80,9 +109,9 @@ async def open_admin_channel(
         opening = open_channel(attempt.way, access, dns_timeout=step_seconds, step_seconds=step_seconds)
         channel = await attempt.resources.enter_async_context(opening)
         stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-        attempt.start_step(step_seconds, IDENTIFY_REDIAL_SECONDS)
+        attempt.start_step(step_seconds)  # a proxy that speaks HTTP/2 answers for a hung backend until this step
         await _check_identity(stub, targets[_address_of(attempt.way)])
-        return stub
+        return stub, channel.is_open
 
     paths: list[str | Route] = [*targets]
     for address, member in targets.items():
@@ -95,7 +124,11 @@ async def open_admin_channel(
     errors |= {address: _as_rpc_error(failures[address]) for address in targets if address in failures}
     if won is None:
         raise errors[next(iter(targets))]
-    return AdminChannel(_address_of(won.way), won.result, isinstance(won.way, Route), won.resources)
+    address = _address_of(won.way)
+    stub, is_open = won.result
+    return AdminChannel(
+        address, stub, is_open, isinstance(won.way, Route), targets[address] is None, won.resources
+    )
 
 
 def _address_of(path: str | Route) -> str:

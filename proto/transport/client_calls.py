@@ -142,6 +142,9 @@ class Channel:
         self._connection = connection
         self._endpoint = endpoint
 
+    def is_open(self) -> bool:
+        return self._connection.close_error is None
+
     def unary_unary(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
         async def ask(request: Any, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - grpc.aio's name
             answers = self._invoke(method, response_deserializer, request, timeout)

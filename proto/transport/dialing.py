@@ -203,10 +203,10 @@ class _Dialer(Generic[W, T]):
         )
 
     def _expire(self) -> None:
-        """Give up on each way with an overdue step. Only its attempts that have come further continue."""
+        """Give up on each way with an overdue step. Its attempts that are at another step continue."""
         for late in [each for each in self._running if self._elapsed - each.step_started >= each.step_seconds]:
             self._failures.setdefault(late.way, TimeoutError(f"no response in {late.step_seconds:g} s"))
-            for attempt in [each for each in self._running if each.way == late.way and each.steps <= late.steps]:
+            for attempt in [each for each in self._running if each.way == late.way and each.steps == late.steps]:
                 self._running.pop(attempt).cancel()
 
     async def _run_attempt(self, attempt: Attempt[W, T]) -> None:

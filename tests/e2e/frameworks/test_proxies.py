@@ -12,7 +12,9 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import session
+from raftstorage.ops.admin.members import call_leader
 from raftstorage.ops.local import free_ports
+from raftstorage.proto import admin_pb2
 
 from tests.e2e.nodes import OneNode, wait_until_leading
 from tests.e2e.proxied import Nginx, ProxiedCluster
@@ -55,6 +57,22 @@ def test_one_address_for_all_nodes_is_enough_for_a_client(proxied: ProxiedCluste
         writers.more(60)
         writers.stop()
     writers.check()
+
+
+@pytest.mark.parametrize("method", ["Status", "Databases"])
+def test_a_read_from_the_leader_is_not_answered_by_another_backend(proxied: ProxiedCluster, method: str) -> None:
+    """nginx chooses a backend for each call, even on one connection."""
+    request = getattr(admin_pb2, f"{method}Request")()
+    for _ in range(6):
+        reply = call_leader([proxied.one], 30, method, request, read_only=True)
+        assert reply.node_id == reply.leader_id
+
+
+def test_a_change_reaches_the_leader_through_one_address(proxied: ProxiedCluster) -> None:
+    for _ in range(3):
+        leader = proxied.node_id(proxied.leader(timeout=30))
+        request = admin_pb2.TransferLeaderRequest(to_node=leader)
+        assert call_leader([proxied.one], 30, "TransferLeader", request).leader_id == leader
 
 
 def test_idle_session_outlives_the_proxy_timeout(

@@ -40,9 +40,11 @@ METRICS_PORT = 9441
 OBJECTS_CLIENT = "c3"
 COUNTER_THINK_SECONDS = 0.6
 #: The arguments of each command that `run_commands` runs. `verify` waits this long for a node that lags.
-COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "8")}
+COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "15")}
 #: The time between the starts of a command's runs. A node runs only one verification at a time.
-RUN_INTERVAL_SECONDS = 0.8
+RUN_INTERVAL_SECONDS = 1.2
+#: On a busy machine, a run waits for the `status` and `member list` that started this many rounds earlier.
+MAX_OPEN_ROUNDS = 2
 
 
 def open_database(name: str, **options):
@@ -193,6 +195,9 @@ def run_commands(count: str) -> list[dict]:
             process = multiprocessing.get_context("fork").Process(target=run, args=(command, *files))
             started.append(({"command": command, "begin": time.monotonic()}, process, files))
             process.start()
+            for earlier, waited_for, _ in started[: -MAX_OPEN_ROUNDS * len(COMMANDS)]:
+                if earlier["command"] != "verify":
+                    waited_for.join()
             time.sleep(random.uniform(0.5, 1.5) * RUN_INTERVAL_SECONDS / len(COMMANDS))
         for result, process, files in started:
             process.join()
