@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 from raftstorage.node.diagnostics.status import NodeStatus, group_by_cluster, leader_of
-from raftstorage.ops.admin.polling import StatusClient, find_unqueried_members
+from raftstorage.ops.admin.polling import MAX_RESAMPLES, StatusClient, find_unqueried_members
 from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
@@ -45,14 +45,13 @@ class NoLeader(CommandError):
     """No leader was found through the given addresses."""
 
 
-def _find_leader(client: StatusClient, timeout: float) -> tuple[str, int]:
+def _find_leader(client: StatusClient, deadline: float, timeout: float) -> tuple[str, int]:
     """Return the address and id of a node that calls itself the leader. The client keeps its connection to it.
 
-    Raises NoLeader after `timeout` seconds. Raises CommandError if the nodes belong to different clusters, or all
-    of them deny access.
+    `timeout` is the command's whole time limit. Raises NoLeader after `deadline`. Raises CommandError if the nodes
+    belong to different clusters, or all of them deny access.
     """
-    deadline, denied = time.monotonic() + timeout, False
-    seconds = min(2.0, max(POLL_SECONDS, timeout))
+    denied, seconds = False, min(2.0, max(POLL_SECONDS, timeout))
     while True:
         statuses = client.query(seconds)
         _require_one_cluster(statuses)
@@ -110,17 +109,13 @@ def call_leader(
     deadline = time.monotonic() + timeout
     while True:
         with StatusClient(addresses) as client:
-            leader, leader_id = _find_leader(client, deadline - time.monotonic())
+            leader, leader_id = _find_leader(client, deadline, timeout)
             try:
                 if read_only:
                     return _read_after_barrier(client, leader, leader_id, method, request, timeout)
-                return client.call_connected(leader, method, request, timeout)
+                return _send_change(client, leader, method, request, timeout)
             except grpc.aio.AioRpcError as error:
                 code, details = error.code(), error.details()
-        # A gRPC proxy may have sent the call to a follower, which has changed nothing.
-        if code in REJECTION_CODES and _NOT_LEADER in (details or "") and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
-            continue
         if code in REJECTION_CODES:
             raise CommandError(f"refused: {details}")
         description = f"{leader}: {code.name}: {details}"
@@ -129,6 +124,17 @@ def call_leader(
         if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
             raise CommandError(description)
         time.sleep(POLL_SECONDS)
+
+
+def _send_change(client: StatusClient, leader: str, method: str, request: Any, timeout: float) -> Any:
+    """Send a change. If a follower refuses it, send it again, because a gRPC proxy chooses a backend per call."""
+    for _ in range(MAX_RESAMPLES):
+        try:
+            return client.call_connected(leader, method, request, timeout)
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in REJECTION_CODES or _NOT_LEADER not in (error.details() or ""):
+                raise
+    return client.call_connected(leader, method, request, timeout)
 
 
 def _read_after_barrier(

@@ -17,7 +17,7 @@ import typer
 
 from tests.e2e.hosts import entrance_scenarios  # noqa: F401 - registers its scenarios
 from tests.e2e.hosts.entrances import find_missing_balancers
-from tests.e2e.hosts.lab import Lab, Layout, Outcome, find_program
+from tests.e2e.hosts.lab import Lab, Layout, Outcome, Runs, find_program
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.hosts.scenarios import SCENARIOS
 
@@ -33,7 +33,7 @@ def format_row(outcome: Outcome) -> str:
 
 
 def run_cluster(
-    directory: Path, layout: Layout, names: list[str], runs: int, stop: threading.Event
+    directory: Path, layout: Layout, names: list[str], runs: Runs, stop: threading.Event
 ) -> list[Outcome]:
     """Run scenarios on a new cluster, print a row for each, and return their outcomes."""
     directory.mkdir()
@@ -75,6 +75,7 @@ def main(
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
     runs: Annotated[int, typer.Option(min=1, help="Runs of each command on each way in, per fault.")] = 20,
+    interval: Annotated[float, typer.Option(help="Seconds between those runs. Raise it on a busy machine.")] = 1.2,
     repeat: Annotated[
         int, typer.Option(min=1, help="Runs of each scenario. Prints the spread of the pauses.")
     ] = 1,
@@ -111,7 +112,11 @@ def main(
 
     def run(number: int) -> list[Outcome]:
         layout, names = clusters[number]
-        return [] if stop.is_set() else run_cluster(directory / f"{number}-{names[0]}", layout, names, runs, stop)
+        return (
+            []
+            if stop.is_set()
+            else run_cluster(directory / f"{number}-{names[0]}", layout, names, Runs(runs, interval), stop)
+        )
 
     with ThreadPoolExecutor(jobs) as pool:
         outcomes = [each for found in pool.map(run, range(len(clusters))) for each in found]

@@ -59,7 +59,7 @@ def check_ways(lab: Lab, victim: str) -> None:
     others = [node for node in lab.nodes if node != victim]
     names = {way: f"{lab.outcome.name}-{way}" for way in WAYS}
     for way in WAYS:
-        lab.start_program(names[way], CALLERS[way], "run_commands", lab.runs, way=way)
+        lab.start_program(names[way], CALLERS[way], "run_commands", *lab.runs, way=way)
     for way in WAYS:
         lab.hosts.processes[names[way]].wait()
     leader = next((int(node[1:]) for node in others if lab.read_metric(node, 'role{role="leader"}')), 0)

@@ -20,6 +20,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from tests.e2e.hosts import history
 from tests.e2e.hosts.entrances import BALANCERS, CALLERS, LIST, NAME, NGINX, WAYS, Entrances
@@ -61,6 +62,16 @@ class Layout:
     open_files: int = 0
 
 
+class Runs(NamedTuple):
+    """How often each command runs on each way in during one fault, and the seconds between the starts."""
+
+    number: int
+    interval: float
+
+
+ONE_RUN = Runs(1, 1.0)
+
+
 @dataclass
 class Outcome:
     """The measurements of one scenario, and the ways in which the product fell short."""
@@ -78,11 +89,16 @@ class Lab(ExitStack):
     """The hosts and their processes. `begin` starts a scenario, `watch` checks it, and `finish` checks the data.
 
     `time_scale` multiplies all time limits, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
-    `runs` is how often each command runs on each way in, during one fault.
     """
 
     def __init__(
-        self, directory: Path, layout: Layout, *, time_scale: float = 1, has_peers: bool = True, runs: int = 1
+        self,
+        directory: Path,
+        layout: Layout,
+        *,
+        time_scale: float = 1,
+        has_peers: bool = True,
+        runs: Runs = ONE_RUN,
     ) -> None:
         super().__init__()
         self.directory, self.layout, self.time_scale = directory, layout, time_scale

@@ -41,8 +41,6 @@ OBJECTS_CLIENT = "c3"
 COUNTER_THINK_SECONDS = 0.6
 #: The arguments of each command that `run_commands` runs. `verify` waits this long for a node that lags.
 COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "15")}
-#: The time between the starts of a command's runs. A node runs only one verification at a time.
-RUN_INTERVAL_SECONDS = 1.2
 #: On a busy machine, a run waits for the `status` and `member list` that started this many rounds earlier.
 MAX_OPEN_ROUNDS = 2
 
@@ -172,7 +170,7 @@ def run_counters(name: str, count: str) -> None:
         signal.pause()
 
 
-def run_commands(count: str) -> list[dict]:
+def run_commands(count: str, interval_seconds: str) -> list[dict]:
     """Run each of the COMMANDS `count` times, and return the results. The runs overlap.
 
     Each run is a fork that has not connected to anything, so it behaves like a new process without the imports.
@@ -198,7 +196,7 @@ def run_commands(count: str) -> list[dict]:
             for earlier, waited_for, _ in started[: -MAX_OPEN_ROUNDS * len(COMMANDS)]:
                 if earlier["command"] != "verify":
                     waited_for.join()
-            time.sleep(random.uniform(0.5, 1.5) * RUN_INTERVAL_SECONDS / len(COMMANDS))
+            time.sleep(random.uniform(0.5, 1.5) * float(interval_seconds) / len(COMMANDS))
         for result, process, files in started:
             process.join()
             result["status"] = process.exitcode
