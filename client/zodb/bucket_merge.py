@@ -70,20 +70,19 @@ def _merge_buckets(resolve: Resolver, references: ReferenceFormat, *states: Any)
     """Merge the states of a bucket. A state is None, or `(key, value, key, ...)` and an optional next bucket."""
     dump = _ItemPickler(references).dump
     numbers: dict[bytes, int] = {}
-    values: dict[int, Any] = {}
+    items: dict[int, tuple[Any, Any]] = {}
 
     def number_values(state: Any) -> Any:
         numbered: list[Any] = []
         for item in zip(state[0][::2], state[0][1::2], strict=True):
             number = numbers.setdefault(dump(item), len(numbers))
-            values[number] = item[1]
+            items[number] = item
             numbered += item[0], number
         return tuple(numbered), *state[1:]
 
     merged, *next_bucket = resolve(*[state and number_values(state) for state in states])
-    items = list(merged)
-    items[1::2] = [values[int(number)] for number in merged[1::2]]
-    return tuple(items), *next_bucket
+    # Take the keys from the items too, because BTrees' Python code returns the original key for an equal new key.
+    return tuple(part for number in merged[1::2] for part in items[int(number)]), *next_bucket
 
 
 class _ItemPickler:
@@ -97,23 +96,31 @@ class _ItemPickler:
         self._pickler.dispatch_table = self._reducers
 
     def dump(self, item: object) -> bytes:
+        data = self._dump_unsorted(item)
+        # Sorting needs a Python call for every part of the item, so skip it unless the pickle may name a set.
+        return self._dump_with_sorted_sets(item) if b"set\n" in data else data
+
+    def _dump_unsorted(self, item: object) -> bytes:
         self._file.seek(0)
         self._file.truncate()
         self._pickler.clear_memo()
         self._pickler.dump(item)
-        data = self._file.getvalue()
-        # Sorting needs a Python call for every part of the item, so skip it unless the pickle may name a set.
-        return self._dump_with_sorted_sets(item) if b"set\n" in data else data
+        return self._file.getvalue()
 
     def _dump_with_sorted_sets(self, item: object) -> bytes:
-        """Pickle an item independently of the order of its sets, which differs between processes."""
+        """Pickle an item independently of the order of its sets, which differs between processes.
+
+        The members of a set stay in the item's pickle, which therefore shows shared members and allows cycles.
+        """
         sets: dict[int, tuple[int, object]] = {}  # holds each set, so that its id is not reused
 
         def describe_set(part: Any) -> object:
             if type(part) not in (set, frozenset):
                 return None
-            position, _ = sets.setdefault(id(part), (len(sets), part))
-            return type(part).__name__, position, sorted(map(self.dump, part))
+            if id(part) in sets:
+                return sets[id(part)][0]
+            sets[id(part)] = len(sets), part
+            return type(part) is set, sorted(part, key=self._dump_unsorted)
 
         file = BytesIO()
         pickler = Pickler(file, describe_set)

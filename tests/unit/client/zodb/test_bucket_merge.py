@@ -17,7 +17,7 @@ from BTrees.IFBTree import IFBTree
 from BTrees.IIBTree import IIBTree
 from BTrees.IOBTree import IOBTree, IOBucket, IOBucketPy
 from BTrees.LOBTree import LOBTree
-from BTrees.OOBTree import OOBTree, OOBucket
+from BTrees.OOBTree import OOBTree, OOBucket, OOBucketPy
 from persistent import Persistent
 from persistent.wref import WeakRef
 from raftstorage.client.memory import MemoryStorage
@@ -191,8 +191,10 @@ def test_a_reference_is_compared_by_its_object_and_its_class():
         assert merged[1].klass == ("missing", name) and merged[2:] == (2, 0, 3, 0)
 
 
-def test_a_change_of_a_keys_type_is_kept():
-    assert repr(merge((1, {}), (1.0, {}), (1, {}, 2, {}), OOBucket)) == "(1.0, {}, 2, {})"
+@pytest.mark.parametrize("cls", [OOBucket, OOBucketPy])
+def test_a_change_of_a_keys_type_is_kept(cls):
+    for changes in permutations([(1.0, {}), (1, {}, 2, {})]):
+        assert repr(merge((1, {}), *changes, cls)) == "(1.0, {}, 2, {})"
 
 
 @pytest.mark.parametrize("make_part", [list, set])
@@ -202,11 +204,44 @@ def test_sharing_a_mutable_part_is_a_change(make_part):
     assert merged[1][0] is merged[1][1]
 
 
-def test_the_order_of_a_set_is_no_change():
+class Vertex:
+    """A mutable value that can be a member of a set."""
+
+    def __init__(self, *neighbors):
+        self.neighbors = set(neighbors)
+
+
+def test_sharing_a_member_of_a_set_is_a_change():
+    shared = Vertex()
+    merged = merge((1, [Vertex(), {Vertex()}]), (1, [shared, {shared}]), (1, [Vertex(), {Vertex()}], 2, 0))
+    assert merged[1][0] in merged[1][1]
+
+
+def test_a_cycle_through_a_set_merges():
+    def make_cycle():
+        vertex = Vertex()
+        vertex.neighbors.add(vertex)
+        return vertex
+
+    merged = merge((1, make_cycle()), (1, make_cycle(), 2, 0), (1, make_cycle(), 3, 0))
+    assert merged[1].neighbors == {merged[1]} and merged[2:] == (2, 0, 3, 0)
+
+
+def test_the_work_for_nested_sets_is_not_exponential(monkeypatch):
+    calls, layer, depth = [], [], 10
+    for _ in range(depth):
+        layer = [Vertex(*layer), Vertex(*layer)]
+    monkeypatch.setattr(Vertex, "__getstate__", lambda self: calls.append(self) or vars(self), raising=False)
+    assert merge((1, layer), (1, layer, 2, 0), (1, layer, 3, 0))[2:] == (2, 0, 3, 0)
+    assert len(calls) <= 3 * 2 * (2 * depth) ** 2  # three states, each quadratic in the number of vertices
+
+
+@pytest.mark.parametrize("wrap", [lambda each: each, lambda each: {frozenset(each)}], ids=["plain", "nested"])
+def test_the_order_of_a_set_is_no_change(wrap):
     sets = list(map(set, [(0, 8, 16), (8, 16, 0), (16, 0, 8)]))  # the hashes collide, so the orders differ
     assert len(set(map(tuple, sets))) == 3
-    old, theirs, ours = ((1, {"tags": each}) for each in sets)
-    assert merge(old, (*theirs, 2, 0), (*ours, 3, 0)) == (1, {"tags": {0, 8, 16}}, 2, 0, 3, 0)
+    old, theirs, ours = ((1, {"tags": wrap(each)}) for each in sets)
+    assert merge(old, (*theirs, 2, 0), (*ours, 3, 0)) == (1, {"tags": wrap({0, 8, 16})}, 2, 0, 3, 0)
 
 
 def test_a_cyclic_value_merges():
