@@ -30,9 +30,14 @@ class SourceBlobDirectory:
         return Path(self._helper.getBlobFilename(oid, tid))
 
     def has_file(self, oid: bytes, tid: bytes) -> bool:
+        """Return whether a revision has a blob file. Raises OSError if that cannot be determined."""
         if self._is_bushy and not self._list_objects(oid[:7]) >> oid[7] & 1:
             return False
-        return self.get_path(oid, tid).exists()
+        try:
+            self.get_path(oid, tid).stat()  # `exists` hides some errors, and all errors since Python 3.14
+        except FileNotFoundError:
+            return False
+        return True
 
     def _read_listing(self, oid_prefix: bytes) -> int:
         """Return a bitmap of the last bytes of the oids that start with `oid_prefix` and may have blob files."""

@@ -20,3 +20,13 @@ def test_exactly_the_existing_files_are_found(tmp_path: Path, layout: str) -> No
     directory = SourceBlobDirectory(tmp_path, layout)
     assert [oid for oid in range(1300) if directory.has_file(p64(oid), p64(7))] == oids
     assert not any(directory.has_file(p64(oid), p64(8)) for oid in oids)
+
+
+@pytest.mark.parametrize("layout", ["bushy", "lawn"])
+def test_an_unreadable_directory_does_not_count_as_empty(tmp_path: Path, layout: str) -> None:
+    """Only its file shows that an encrypted record is a blob. A loop of links is unreadable even for root."""
+    path = Path(FilesystemHelper(str(tmp_path), layout).getPathForOID(p64(1)))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.symlink_to(path)
+    with pytest.raises(OSError, match="symbolic links"):
+        SourceBlobDirectory(tmp_path, layout).has_file(p64(1), p64(7))
