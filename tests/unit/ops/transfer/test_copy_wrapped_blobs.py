@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.ops.inspection.undo import undo
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.copy import copy
+from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import load_current, p64
@@ -77,6 +80,21 @@ def test_import_then_export_preserves_wrapped_blobs(
     assert content_of(out) == content_of(path)
     assert files(out_blobs) == files(blobs)
     assert read(FileStorage(str(out), blob_dir=str(out_blobs))) == {"large": LARGE, "small": b"small"}
+
+
+def test_a_source_that_commits_blobs_during_the_import(tmp_path: Path, db_address: str) -> None:
+    """A listing of the blob directory is cached before the new blob exists. The next import copies that blob."""
+    path, blobs = make(tmp_path / "Data.fs")
+    with closing(ZODB.DB(Hex(FileStorage(str(path), blob_dir=str(blobs))))) as db:
+        with open_source(str(path), blobs) as source, ClusterEndpoint(db_address, 30) as cluster:
+            assert any(source.has_blob(record) for each in source.transactions() for record in each)
+            with db.transaction() as connection:
+                connection.root()["small"] = Blob(b"new")
+            first = copy(source, cluster)
+        second = run_import(path, db_address, blob_dir=blobs, verify=True)
+    assert first.problems == second.problems == []
+    assert (first.copied.blobs, second.copied.blobs) == (BLOBS, 1)
+    assert read(ClientStorage(db_address, blob_dir=tmp_path / "cache")) == {"large": LARGE, "small": b"new"}
 
 
 def test_from_one_storage_into_another(tmp_path: Path, db_address: str) -> None:

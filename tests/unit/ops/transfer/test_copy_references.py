@@ -1,0 +1,41 @@
+"""An import finds the references to other databases in every binary pickle protocol."""
+
+from __future__ import annotations
+
+import io
+import pickle
+
+import pytest
+from raftstorage.ops.transfer.copy import _find_referenced_databases
+from ZODB.utils import p64
+
+#: A pickler starts a new frame after this number of bytes, from protocol 4 on.
+FRAME_BYTES = 1 << 16
+
+
+def make_record(protocol: int, reference: object, padding: int = 0) -> bytes:
+    file, target = io.BytesIO(), object()
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, value: object) -> object:
+            return reference if value is target else None
+
+    pickler = Pickler(file, protocol)
+    pickler.dump(dict)
+    pickler.dump(["x" * padding, target, "more data"])
+    return file.getvalue()
+
+
+@pytest.mark.parametrize("protocol", range(1, pickle.HIGHEST_PROTOCOL + 1))
+@pytest.mark.parametrize(
+    ("reference", "expected"),
+    [
+        (["m", ("other", p64(1), dict)], {"other"}),
+        (["n", ("other", p64(1))], {"other"}),
+        (["w", (p64(1), "other")], set()),
+        ((p64(1), dict), set()),
+    ],
+)
+def test_only_strong_references_are_found(protocol: int, reference: object, expected: set[str]) -> None:
+    for padding in (0, *range(FRAME_BYTES - 80, FRAME_BYTES)):  # a frame ends at each part of the reference
+        assert _find_referenced_databases(make_record(protocol, reference, padding)) == expected, padding
