@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
-from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -32,8 +30,8 @@ from raftstorage.client.objects.records.graph import iter_prefetched
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
-from raftstorage.ops.connect.clusters import open_cluster, open_or_connect
-from raftstorage.ops.connect.storages import check_addresses
+from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.connect.storages import check_addresses, open_objects
 from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
 from raftstorage.ops.inspection.revert_target import RevertTarget
 from raftstorage.ops.output.errors import CommandError
@@ -201,13 +199,11 @@ def _print_report(report: dict[str, Any]) -> None:
 @contextmanager
 def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> Iterator[Database]:
     check_addresses(addresses)
-    with open_cluster(addresses, "revert", wait_timeout) as cluster:  # opening the database can commit a root
+    with open_cluster(addresses, "revert", wait_timeout) as cluster:
         require_not_filling(cluster, "revert in")
-    opener = partial(open_database, wait_timeout=wait_timeout, read_only=read_only, warm_start=False)
-    with (
-        tempfile.TemporaryDirectory(prefix="raftstorage-revert-") as blobs,
-        open_or_connect(addresses, partial(opener, blob_dir=blobs)) as db,
-    ):
+        if cluster.read_point() == Z64:
+            raise CommandError(f"cannot revert in {cluster.location}: it is empty. Use `raftstorage restore`")
+    with open_objects(addresses, wait_timeout, read_only=read_only) as db:
         yield db
 
 
