@@ -68,6 +68,7 @@ def test_everything_waits_for_a_restore(helm: str) -> None:
     pod = job["spec"]["template"]["spec"]
     restore, *others = pod["initContainers"] + pod["containers"]
     assert [each["name"] for each in others] == ["create", "quota"] and "--initial" in restore["args"]
+    assert ("--allow-empty" in restore["args"]) != any(each.startswith("--at=") for each in restore["args"])
     assert mounted(pod | {"containers": [restore]})["/encryption"] == "old-key"
     assert "--await-restore" in command(stateful_set(manifests)["spec"]["template"]["spec"])
     for task in ("backup", "backup-try", "verify"):

@@ -70,3 +70,17 @@ def test_the_option_has_no_effect_on_a_cluster_with_other_data(backup: Path, tmp
         assert "has other data" in run(*restore, status=1)
         write(db, state="still writable")
         assert len(hosting.catalog.list().databases) == 1
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_the_charts_restore_creates_empty_databases(tmp_path: Path, has_data: bool) -> None:
+    with start_nodes(tmp_path / "old", 1) as nodes, Hosting(nodes) as hosting:
+        hosting.catalog.create(["empty", "shop"])
+        if has_data:
+            write(hosting.database("shop"), state="saved")
+        run("backup", tmp_path / "backup", "--from", nodes.addresses, "--all")
+    with start_nodes(tmp_path / "new", 1, await_restore=True) as nodes, Hosting(nodes) as hosting:
+        options = [] if has_data else ["--allow-empty"]
+        run("restore", tmp_path / "backup", "--initial", "--to", nodes.addresses, *options)
+        assert read(hosting.database("empty")) == {}
+        assert read(hosting.database("shop")) == ({"state": "saved"} if has_data else {})
