@@ -164,7 +164,7 @@ class Follow(RestoreAll, row="follow"):
     names = (SHOP,)
 
     def run(self):
-        Catalog(self.target.addresses).create([SHOP])
+        Catalog(self.target.addresses).create([SHOP], if_missing=True)
         site = f"backup:{self.world.archive(SHOP).store.name}"
         try:
             self.world.replicate(open_backup_source(site), site, SHOP, self.target)
@@ -253,6 +253,41 @@ class Undo(Operation, row="undo"):
         assert self.world.read(name) == self.world.versions[name][self.previous]
 
 
+class Shell(Operation, row="shell"):
+    """Looks at the database, and commits without a change."""
+
+    uses_stores = False
+
+    def location(self):
+        return self.world.address(SHOP)
+
+    def arguments(self):
+        self.before = self.world.status(SHOP)
+        self.seen = self.world.directory / "seen"
+        code = f"pathlib.Path({str(self.seen)!r}).write_text(str(root['folder']['version']))"
+        return self.location(), "-c", f"import pathlib; {code}; transaction.commit()"
+
+    def check_done(self, name, version=None):
+        status = self.world.status(name)
+        assert (status.last_tid, status.filled_to) == (self.before.last_tid, self.before.filled_to)
+        assert int(self.seen.read_text()) == (version or self.world.current[name])
+
+
+class ShellOnBackup(Shell, row="shell --read-only"):
+    """Selects the database in the backup by a name and a time."""
+
+    uses_stores = True
+
+    def location(self):
+        return f"backup:{self.world.backup}?storage={SHOP}&at={self.world.tid(SHOP, 2).hex()}"
+
+    def arguments(self):
+        return *super().arguments(), "--read-only"
+
+    def check_done(self, name):
+        super().check_done(name, 2)
+
+
 class Pack(Operation, row="pack"):
     uses_stores = False
 
@@ -335,7 +370,7 @@ class EndCopy(Operation, row="end-copy"):
 class Promote(Operation, row="promote"):
     """Promotes a secondary site of the cluster, or the cluster itself if that is a secondary site."""
 
-    uses_stores = False
+    uses_stores = is_replicated = False
 
     def prepare(self):
         with self.world.connect(SHOP) as cluster:
@@ -346,24 +381,28 @@ class Promote(Operation, row="promote"):
 
     def arguments(self):
         world = self.world
-        if self.site is not world.nodes:
-            with world.connect(SHOP) as source:
-                world.replicate(source, world.address(SHOP), SHOP, self.site)
-        return (world.address(SHOP, self.site),)
+        if self.site is not world.nodes and not self.is_replicated:
+            self.is_replicated = True
+            for name in self.names:
+                with world.connect(name) as source:
+                    world.replicate(source, world.address(name), name, self.site)
+        return (world.address(self.names[0], self.site),)
 
-    def count_primaries(self, *sites):
+    def count_primaries(self, name, *sites):
         count = 0
         for nodes in set(sites):
-            with self.world.connect(SHOP, nodes) as cluster:
+            with self.world.connect(name, nodes) as cluster:
                 count += cluster.site.accepts_writes
         return count
 
     def check_done(self, name):
         assert self.world.read(name, self.world.address(name, self.site)) == self.world.current[name]
-        assert self.count_primaries(self.site) == self.count_primaries(self.site, self.world.nodes) == 1
+        assert (
+            self.count_primaries(name, self.site) == self.count_primaries(name, self.site, self.world.nodes) == 1
+        )
 
     def check_refused(self, name):
-        assert self.count_primaries(self.site) == 0
+        assert self.count_primaries(name, self.site) == 0
 
 
 class ForcedPromote(Promote, row="promote --force"):
@@ -371,6 +410,13 @@ class ForcedPromote(Promote, row="promote --force"):
 
     def arguments(self):
         return *super().arguments(), "--force"
+
+
+class PromoteAll(Promote, row="promote --all"):
+    names = NAMES
+
+    def arguments(self):
+        return *super().arguments(), "--all"
 
 
 # ---- the blob store -------------------------------------------------------------------------------------------

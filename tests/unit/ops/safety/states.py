@@ -19,6 +19,7 @@ from typing import NamedTuple
 import pytest
 from raftstorage.client.backup.manifest import blob_name
 from raftstorage.proto.records import references
+from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.tids import next_tid
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64
@@ -29,9 +30,13 @@ from tests.unit.ops.safety.world import NAMES, SAVED, SHOP
 
 
 class State(NamedTuple):
+    """`set_up` runs before the databases get their versions. With `repeats`, the operation has run once before."""
+
     enter: Callable
     needs_bucket: bool = False
     nodes: int = 1
+    set_up: Callable = lambda world: None
+    repeats: bool = False
 
 
 def ordinary(world):
@@ -83,6 +88,34 @@ def diverged(world):
     world.nodes.start(1)
     world.write(SHOP, SAVED + 3)
     yield
+
+
+def failed_over(world):
+    """The operation runs on a site that was promoted by force. It lacks a transaction of the backup of `shop`."""
+    primary = world.nodes
+    next(secondary(world))
+    promoted, world.nodes = world.nodes, primary
+    world.write(SHOP, SAVED + 2)
+    world.back_up()
+    primary.stop(1)
+    world.nodes = promoted
+    run("promote", "--all", "--database", promoted.addresses, "--force", "--gone", "--timeout", "2")
+    world.write(SHOP, SAVED + 3)
+    yield
+
+
+def use_and_drop_name(world):
+    """The backup also has a dropped database named `shop`, with a version that its successor never has."""
+    world.catalog.create([SHOP])
+    world.write(SHOP, 99)
+    world.back_up()
+    world.catalog.drop(SHOP, force=True)
+    world.versions[SHOP].clear()
+
+
+def encrypt_backup(world):
+    run("backup", "keygen", key := world.directory / "key")
+    world.enter_context(pytest.MonkeyPatch.context()).setenv(BACKUP_KEY_VARIABLE, str(key))
 
 
 def restored_in_place(world):
@@ -204,4 +237,8 @@ STATES = {
     "leader": State(leader_change, needs_bucket=True, nodes=3),
     "ahead": State(partial(wrong_clock, 400)),
     "behind": State(partial(wrong_clock, -400)),
+    "reused": State(ordinary, set_up=use_and_drop_name),
+    "failover": State(failed_over),
+    "encrypted": State(ordinary, set_up=encrypt_backup),
+    "repeated": State(ordinary, repeats=True),
 }

@@ -6,8 +6,10 @@ the operation works, or one for all of them:
     +  right: the operation has done its work
     -  refused: the exit status is not 0, and neither the database nor its backup has changed
     s  saved: the exit status is not 0, and the backup has gained transactions but has lost nothing
+    =  repeated: the exit status is not 0, and the work of the first run is intact
 
-In every cell, each point in time that the backup can read must be a state that the database had.
+In every cell, each point in time that the backup can read must be a state that the database had. A command
+that fails is run again, and must report the problem again.
 """
 
 from __future__ import annotations
@@ -31,34 +33,37 @@ from tests.unit.ops.safety.states import STATES
 from tests.unit.ops.safety.world import NAMES, World
 
 TABLE = """
-                       | ordinary filling copying inherited diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind
-backup make            | +        +       +       +         +-       +        +         +       +      +       +s      +    +      +      +     +
-backup make --keep     | +        +       +       +         s-       +        +         +       +      +       +s      +    +      +      +     +
-backup prune           | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
-backup prune --keep=7d | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
-backup try             | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
-unsubscribe            | +        +       +       -         +        +        -         +       +      +       +       +    +      +      +     +
-restore --dir          | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
-restore --all          | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +
-follow                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
-import                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
-import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -
-export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +
-recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
-restore --in-place     | +        -       -       -         +        +        -         -       -      +       -       +    +      +      +     +
-revert                 | +        -       -       -         +        +        -         -       -      -       -       +    +      +      +     +
-undo                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      +     +
-pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
-pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +
-pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +
-pack --scheduled       | +        +       +       +         +        +        +         +       +      +       +       +    +      +      -     +
-database drop          | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
-end-copy               | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +
-promote                | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +
-promote --force        | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +
-blobs offload          | +        +       +       +         +        +        +         +       +      +       +       +    -      +      +     +
-blobs repair           | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +
-blobs adopt            | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +
+                       | ordinary filling copying inherited diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind reused failover encrypted repeated
+backup make            | +        +       +       +         +-       +        +         +       +      +       +s      +    +      +      +     +      +      +-       +         +
+backup make --keep     | +        +       +       +         s-       +        +         +       +      +       +s      +    +      +      +     +      +      s-       +         +
+backup prune           | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
+backup prune --keep=7d | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
+backup try             | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
+unsubscribe            | +        +       +       -         +        +        -         +       +      +       +       +    +      +      +     +      +      -        +         =
+restore --dir          | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         =
+restore --all          | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
+follow                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
+import                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
+import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -      -      -        -         -
+export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
+recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
+restore --in-place     | +        -       -       -         +        +        -         -       -      +       -       +    +      +      +     +      +      +        +         +
+revert                 | +        -       -       -         +        +        -         -       -      -       -       +    +      +      +     +      +      +        +         +
+undo                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      +     +      +      +        +         =
+shell                  | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
+shell --read-only      | +        +       +       +         +        +        +         -       -      +       -       +    +      +      +     +      +      +        +         +
+pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
+pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
+pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
+pack --scheduled       | +        +       +       +         +        +        +         +       +      +       +       +    +      +      -     +      +      +        +         +
+database drop          | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
+end-copy               | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
+promote                | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
+promote --force        | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
+promote --all          | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
+blobs offload          | +        +       +       +         +        +        +         +       +      +       +       +    -      +      +     +      +      +        +         +
+blobs repair           | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
+blobs adopt            | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
 """  # noqa: E501
 #: The cells that run without --thorough.
 QUICK = {
@@ -77,13 +82,14 @@ QUICK = {
     ("pack", "filling"),
     ("promote --force", "inherited"),
     ("blobs adopt", "locked"),
+    ("promote --all", "filling"),
 }
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {
     "only read": "status, top, verify, browse, log, show, backup list, backup verify, blobs verify, database list",
     "change only which cluster may continue a backup": "backup adopt",
     "change settings, not data": "database create, database quota, database rename, keep-garbage, clients",
-    "make the ordinary commits of the user's code": "shell, migrate",
+    "make the ordinary commits of the user's code": "migrate",
     "run nodes or change the membership, which the simulator covers": "serve, up, member, transfer-leader",
     "use their own data": "demo, drill, bench",
     "manage keys": "certs, backup keygen",
@@ -171,7 +177,7 @@ def world(store, request, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("row", "state", "outcome", "store"), list(list_cells()))
 def test_cell(world, row, state, outcome, monkeypatch):
-    world.start(STATES[state].nodes)
+    world.start(STATES[state].nodes, STATES[state].set_up)
     world.operation = operation = OPERATIONS[row](world)
     next(steps := STATES[state].enter(world))
     operation.prepare()
@@ -187,11 +193,17 @@ def test_cell(world, row, state, outcome, monkeypatch):
         if world.proxy:
             patch.setattr(world.proxy, "choose_fault", fault)
         status, output = operation.run()
+        if STATES[state].repeats and status == 0 and outcome != "-":
+            status, output = operation.run()
+        elif status:
+            repeated_status, repeated_output = operation.run()
+            assert repeated_status, f"only the first run has failed:\n{output}\n{repeated_output}"
+            assert outcome != "=", output
 
     assert (status == 0) == (set(outcome) == {"+"}), output
     expected = dict(zip(operation.names, outcome * (len(operation.names) // len(outcome)), strict=True))
     for name, (description, restorable, files) in before.items():
-        if expected.get(name) == "+":
+        if expected.get(name) in ("+", "="):
             operation.check_done(name)
         elif expected.get(name) == "-":
             assert world.describe(name) == description, output

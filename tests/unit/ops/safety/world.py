@@ -69,8 +69,9 @@ class World(ExitStack):
         self.current, self.saved = {}, {}
         self.needs_history = self.is_clock_behind = False
 
-    def start(self, count):
+    def start(self, count, set_up):
         self.nodes = self.start_cluster("primary", count)
+        set_up(self)
         self.catalog.create([SHOP])
         for version in range(1, SAVED + 2):
             for name in NAMES:
