@@ -16,6 +16,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
+from raftstorage.client.cluster.filling import begin_filling, read_fill_state
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.connect.storages import normalize_site
@@ -25,6 +26,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 from ZODB.POSException import ReadOnlyError, UndoError
 
+from tests.support.ledger import run
 from tests.unit.ops.backups.conftest import bucket, s3  # noqa: F401 - fixtures
 from tests.unit.ops.sites.helpers import records
 
@@ -175,3 +177,17 @@ def test_source_address_syntax(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
     for text in ("a", "raftstorage://a:1/?tls=/t"):
         with pytest.raises(ValueError, match="address"):
             normalize_site(text)
+
+
+def test_a_replica_inherits_a_copy_of_which_the_backup_has_nothing(
+    opened: Callable[[str], Cluster], tmp_path: Path
+) -> None:
+    primary, secondary, location = opened("primary"), opened("secondary"), str(tmp_path / "backup")
+    begin_filling(primary)
+    with open_backup_job(Archive(open_store(location)), primary.location, 30.0) as job:
+        job.run()
+    replicator = Replicator(BackupSource(open_store(location)), secondary, f"backup:{location}")
+    replicator.begin()
+    replicator.catch_up(refresh=True)
+    assert read_fill_state(secondary).is_filling
+    assert "has not finished" in run("promote", "--database", secondary.location, "--force", status=1)
