@@ -49,9 +49,9 @@ from .tls import TLS_VARIABLE, VALIDITY_ERRORS, Access, TlsError, TlsFiles, clie
 
 #: The timeout of a connection that only probes a server's TLS setup.
 PROBE_TIMEOUT_SECONDS = 1.0
-#: How long a session waits for a relay before it overlaps another attempt. Each attempt takes two connections of
-#: a healthy node, and all clients search for a failed member at once. Commands are few, and do not wait this long.
-RELAY_REDIAL_SECONDS = 1.0
+#: How long a session waits for a TCP connection or a relay before it overlaps another attempt. All clients keep
+#: dialing a member that has failed or is out of their reach. Commands are few, and do not wait this long.
+SESSION_REDIAL_SECONDS = 1.0
 #: Maps fragments of gRPC and OpenSSL error messages to explanations.
 _SERVER_TLS_ERRORS = {
     "certificate has expired": "the node's certificate has expired",
@@ -177,7 +177,7 @@ class _Limits(NamedTuple):
     dns_seconds: float = DNS_TIMEOUT_SECONDS
     step_seconds: float = CONNECT_TIMEOUT_SECONDS
     message_bytes: int = MAX_MESSAGE_BYTES
-    relay_redial_seconds: float = RELAY_REDIAL_SECONDS
+    redial_seconds: float = SESSION_REDIAL_SECONDS
 
 
 @asynccontextmanager
@@ -210,7 +210,7 @@ async def open_channel(
     Raises grpc.aio.AioRpcError. Its code is UNAVAILABLE if the name does not resolve within `dns_timeout` seconds
     or a TLS file cannot be used, and UNAUTHENTICATED if either side rejects the other's certificate.
     """
-    limits = _Limits(dns_timeout, step_seconds, max_message_bytes, relay_redial_seconds=0.0)
+    limits = _Limits(dns_timeout, step_seconds, max_message_bytes, redial_seconds=0.0)
     async with _open_connection(address, access, limits) as opened:
         yield Channel(*opened)
 
@@ -226,7 +226,7 @@ async def dial_address(address: str) -> socket.socket:
         raise OSError(error.details()) from error
 
     async def handshake(attempt: Attempt[SocketAddress, socket.socket]) -> socket.socket:
-        attempt.start_step(CONNECT_TIMEOUT_SECONDS, RELAY_REDIAL_SECONDS)
+        attempt.start_step(CONNECT_TIMEOUT_SECONDS, SESSION_REDIAL_SECONDS)
         return attempt.resources.enter_context(await dialing.dial(attempt.way))
 
     failures: dict[SocketAddress, Exception] = {}
@@ -272,7 +272,7 @@ async def _connect_through_relay(
     attempt.start_nested_dial()
     to_relay = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
     call = ClientCall(*await resources.enter_async_context(to_relay), RELAY_METHOD, pb.RelayChunk.FromString)
-    attempt.start_step(limits.step_seconds, limits.relay_redial_seconds)
+    attempt.start_step(limits.step_seconds, limits.redial_seconds)
     call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
     try:
         if await call.read() is EOF:
@@ -351,7 +351,9 @@ async def _open_direct_connection(
     tls = None if access is None else (access.context, _server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
-        connection, ip_and_port = await connect(candidates, tls, limits.message_bytes, limits.step_seconds)
+        connection, ip_and_port = await connect(
+            candidates, tls, limits.message_bytes, limits.step_seconds, limits.redial_seconds
+        )
     except TlsError as error:
         raise rpc_error(str(error)) from error
     except ssl.SSLError as error:

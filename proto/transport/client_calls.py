@@ -215,10 +215,12 @@ async def connect(
     tls: TlsConfig | None,
     max_message_bytes: int,
     step_seconds: float = CONNECT_TIMEOUT_SECONDS,
+    tcp_redial_seconds: float = 0.0,
 ) -> tuple[Connection, SocketAddress]:
     """Connect to the first (IP address, port) at which a server responds. Return the connection and that address.
 
-    See `dial_first` for `candidates`. `max_message_bytes` limits the size of a response.
+    See `dial_first` for `candidates`. `max_message_bytes` limits the size of a response. An IP address that does
+    not accept the connection is dialed again after `tcp_redial_seconds`.
 
     Raises OSError if no server responds or the handshake fails, and TlsError if the TLS files cannot be used.
     """
@@ -227,7 +229,7 @@ async def connect(
 
     async def handshake(attempt: Attempt[SocketAddress, Connection]) -> Connection:
         start_step = partial(attempt.start_step, step_seconds)
-        start_step()
+        start_step(tcp_redial_seconds)
         connection = await start_connection(await dialing.dial(attempt.way), tls, max_message_bytes, start_step)
         attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
         return connection

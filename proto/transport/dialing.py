@@ -41,6 +41,11 @@ ATTEMPT_DELAY_SECONDS = 0.25
 #: The attempts that one dial makes on one way, and how many of them may fail with an error. If a load balancer
 #: chooses at random among three backends, all attempts reach the same hung backend in one of 6,561 dials.
 MAX_ATTEMPTS_PER_WAY, MAX_FAILURES_PER_WAY = 8, 4
+#: While a step has a time limit, a dial checks for new ways at least once in this many attempt delays.
+MAX_TICK_DELAYS = 4
+#: A tick that is this late shows that the event loop is overloaded, and that responses wait in this process. It
+#: counts as this fraction of a tick, because more attempts would add to the load that delays the earlier ones.
+LATE_TICK_SECONDS, LATE_TICK_WEIGHT = 0.1, 0.2
 #: The maximum number of IP hints in a process. The oldest hint is dropped first.
 MAX_IP_HINTS = 1024
 _MAX_ADDRESS_LENGTH = 300
@@ -80,14 +85,14 @@ class Attempt(Generic[W, T]):
     #: What the handshake returned. It is set only on the attempt that `dial_first` returns.
     result: T
 
-    def __init__(self, way: W, clock: Callable[[], float]) -> None:
+    def __init__(self, way: W, clock: Callable[[], float], on_step: Callable[[], None]) -> None:
         self.way = way
         #: Closes the connection. The caller of `dial_first` must exit it.
         self.resources = AsyncExitStack()
         self.steps = 0
         self.step_seconds = self.redial_seconds = math.inf
         self.step_started = clock()
-        self._clock = clock
+        self._clock, self._on_step = clock, on_step
 
     def start_step(self, seconds: float, redial_seconds: float = 0.0) -> None:
         """Start a step that should take one round trip, and fails after `seconds`.
@@ -98,6 +103,7 @@ class Attempt(Generic[W, T]):
         self.steps += 1
         self.step_seconds, self.step_started = seconds, self._clock()
         self.redial_seconds = max(redial_seconds, ATTEMPT_DELAY_SECONDS)
+        self._on_step()
 
     def start_nested_dial(self) -> None:
         """Start a step that dials, and so limits and repeats its own attempts."""
@@ -152,10 +158,29 @@ class _Dialer(Generic[W, T]):
         self._winner: Attempt[W, T] | None = None
         self._is_decided = False
         self._elapsed, self._ticked_at = 0.0, self._loop.time()
+        self._tick_seconds = ATTEMPT_DELAY_SECONDS
 
     def _clock(self) -> float:
         """Return the seconds since the start, without the time in which this process could not run."""
-        return self._elapsed + min(self._loop.time() - self._ticked_at, ATTEMPT_DELAY_SECONDS)
+        return self._elapsed + min(self._loop.time() - self._ticked_at, self._tick_seconds)
+
+    def _on_step(self) -> None:
+        if self._tick_seconds > ATTEMPT_DELAY_SECONDS:
+            self._changed.set()
+
+    def _choose_tick_seconds(self, usable: Sequence[W]) -> float:
+        """Return how long nothing can become due. A process may have hundreds of dials, so none polls idly."""
+        if {*usable} - {each.way for each in self._running}:
+            return ATTEMPT_DELAY_SECONDS
+        limits = [each.step_started + each.step_seconds for each in self._running]
+        limits += [
+            max(each.step_started + each.redial_seconds for each in self._running if each.way == way)
+            for way in usable
+            if self._started[way] < MAX_ATTEMPTS_PER_WAY
+        ]
+        if (seconds := min(limits, default=0.0) - self._elapsed) == math.inf:
+            return seconds
+        return min(max(seconds, ATTEMPT_DELAY_SECONDS), MAX_TICK_DELAYS * ATTEMPT_DELAY_SECONDS)
 
     async def run(self) -> Attempt[W, T]:
         try:
@@ -176,7 +201,10 @@ class _Dialer(Generic[W, T]):
 
     async def _tick(self) -> None:
         """End the attempts that are overdue, start at most one attempt, and wait for a result or the next tick."""
-        self._elapsed, self._ticked_at = self._clock(), self._loop.time()
+        now = self._loop.time()
+        is_late = now - self._ticked_at > self._tick_seconds + LATE_TICK_SECONDS
+        self._elapsed = self._elapsed + LATE_TICK_WEIGHT * self._tick_seconds if is_late else self._clock()
+        self._ticked_at = now
         self._expire()
         usable = [way for way in self._ways() if way not in self._failures]
         if not self._running and all(self._started[way] >= MAX_ATTEMPTS_PER_WAY for way in usable):
@@ -184,12 +212,17 @@ class _Dialer(Generic[W, T]):
                 self._failures[way] = ConnectionAbortedError(errno.ECONNABORTED, "the connection was closed")
             raise NoConnection
         if due := [way for way in usable if self._is_due(way)]:
-            attempt: Attempt[W, T] = Attempt(min(due, key=self._started.__getitem__), self._clock)
+            attempt: Attempt[W, T] = Attempt(min(due, key=self._started.__getitem__), self._clock, self._on_step)
             self._started[attempt.way] += 1
             self._running[attempt] = self._loop.create_task(self._run_attempt(attempt))
             self._tasks.append(self._running[attempt])
         self._changed.clear()
-        timer = self._loop.call_later(ATTEMPT_DELAY_SECONDS, self._changed.set)
+        # A new attempt has not announced its first step yet.
+        self._tick_seconds = ATTEMPT_DELAY_SECONDS if due else self._choose_tick_seconds(usable)
+        if self._tick_seconds == math.inf:
+            await self._changed.wait()
+            return
+        timer = self._loop.call_later(self._tick_seconds, self._changed.set)
         try:
             await self._changed.wait()
         finally:

@@ -38,7 +38,8 @@ from tests.e2e.hosts.history import BALANCE, LINEARIZABLE_CLIENT, LISTS, checksu
 METRICS_PORT = 9441
 #: The client that uses `open()`. The others use `ZODB.DB`.
 OBJECTS_CLIENT = "c3"
-COUNTER_THINK_SECONDS = 0.6
+#: The commits per second of all clients of `run_counters` together. Each commit notifies every session.
+COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS = 4, 2.0
 #: The arguments of each command that `run_commands` runs. `verify` waits this long for a node that lags.
 COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "15")}
 #: On a busy machine, a run waits for the `status` and `member list` that started this many rounds earlier.
@@ -140,6 +141,7 @@ def run_counters(name: str, count: str) -> None:
     """Run `count` clients until the process is killed. Each increments its own counter."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     clients = [f"{name}-{number}" for number in range(int(count))]
+    think_seconds = min(len(clients) / COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS)
     with closing(open_database(name)) as db:
         connection = db.open()
         for attempt in transaction.manager.attempts(20):
@@ -150,7 +152,7 @@ def run_counters(name: str, count: str) -> None:
         manager, possible = transaction.TransactionManager(explicit=True), {0}
         connection = open_database(client).open(manager)
         while True:
-            time.sleep(random.uniform(0.5, 1.5) * COUNTER_THINK_SECONDS)
+            time.sleep(random.uniform(0.5, 1.5) * think_seconds)
             event = {"client": client, "operation": "count", "begin": time.monotonic(), "result": "ok"}
             try:
                 with manager:
@@ -162,6 +164,8 @@ def run_counters(name: str, count: str) -> None:
                 event["result"], event["error"] = "failed", f"{type(error).__name__}: {error}"
                 if isinstance(error, CommitOutcomeUnknown):
                     possible.add(value)
+                with suppress(transaction.interfaces.NoTransaction):
+                    manager.abort()
             history.write(json.dumps({**event, "end": time.monotonic()}) + "\n")
 
     with Path(f"{name}.history").open("a", buffering=1) as history:

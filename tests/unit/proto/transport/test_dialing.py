@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import ssl
 import time
@@ -255,3 +256,34 @@ def test_a_dial_that_is_cancelled_as_its_tls_handshake_ends_does_not_break_the_n
                 assert sock.getpeername() == address
 
     asyncio.run(work())
+
+
+def test_an_overloaded_loop_does_not_start_an_attempt_at_each_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clients of one process would otherwise multiply the handshakes that already keep it from responding."""
+    monkeypatch.setattr(dialing, "LATE_TICK_SECONDS", 0.0)
+    backends = Backends("hangs")
+
+    async def work() -> None:
+        task = asyncio.create_task(backends.dial({}))
+        for _ in range(24):  # a tick takes at least two iterations
+            time.sleep(2 * dialing.ATTEMPT_DELAY_SECONDS)  # noqa: ASYNC251 - the load
+            await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait({task})
+
+    asyncio.run(work())
+    assert 1 <= backends.count <= 3
+
+
+def test_a_dial_does_not_poll_while_it_waits_for_a_nested_dial() -> None:
+    ticks = []
+
+    async def handshake(attempt: Attempt[str, None]) -> None:
+        attempt.start_nested_dial()
+        await asyncio.sleep(30 * dialing.ATTEMPT_DELAY_SECONDS)
+        attempt.start_step(dialing.ATTEMPT_DELAY_SECONDS, math.inf)
+        await asyncio.Event().wait()
+
+    with pytest.raises(NoConnection):  # so the limit of the later step is enforced
+        asyncio.run(dial_first(lambda: ticks.append(None) or ["way"], handshake, {}))
+    assert len(ticks) < 15
