@@ -51,9 +51,9 @@ class NodeStatus:
         """Whether the node's host is reachable, but no process listens on the port."""
         return self.reply is None and not self.denied and "refused" in self.error
 
-    def describe_failure(self) -> str:
-        """Say why there is no response."""
-        return f"{self.name} {'denied access' if self.denied else 'does not respond'} ({self.error})"
+    def describe_failure(self, name: str = "") -> str:
+        """Say why there is no response. `name` replaces the node's default name."""
+        return f"{name or self.name} {'denied access' if self.denied else 'does not respond'} ({self.error})"
 
 
 def list_replies(statuses: Sequence[NodeStatus]) -> list[pb.StatusReply]:

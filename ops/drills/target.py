@@ -93,7 +93,8 @@ def query_state(site: DrillTarget) -> ClusterState:
         responses = client.query(_STATUS_TIMEOUT_SECONDS)
     found = leader_of(responses)
     if found is None or found.reply is None or not has_quorum(responses):
-        return ClusterState("", (), (), ("there is no leader with a quorum",))
+        denials = [each.describe_failure(name) for name, each in zip(nodes, responses, strict=True) if each.denied]
+        return ClusterState("", (), (), tuple(denials) or ("there is no leader with a quorum",))
     leader = found.reply
     statuses = dict(zip(nodes, responses, strict=True))
     roles = {peer.node_id: peer.member_role or "voter" for peer in leader.peers} | {leader.node_id: "voter"}
@@ -118,7 +119,7 @@ def transfer_leadership(site: DrillTarget, name: str) -> None:
     with StatusClient([site.nodes()[name]]) as client:
         (status,) = client.query(_TRANSFER_TIMEOUT_SECONDS)
     if status.reply is None:
-        raise CommandError(f"{name} does not respond ({status.error})")
+        raise CommandError(status.describe_failure(name))
     request = pb.TransferLeaderRequest(to_node=status.reply.node_id)
     call_leader(list(site.nodes().values()), _TRANSFER_TIMEOUT_SECONDS, "TransferLeader", request)
 
@@ -128,7 +129,7 @@ def _node_problems(
 ) -> Iterator[str]:
     reply = status.reply
     if reply is None:
-        yield f"{name} does not respond ({status.error})"
+        yield status.describe_failure(name)
     elif reply.node_id not in roles:
         yield f"{name} is not a member"
     elif (reply.term, reply.leader_id) != (leader.term, leader.node_id):
