@@ -249,6 +249,11 @@ def is_container(value: Any) -> bool:
     return not entries_of(value) and all(name == "data" or name.startswith("_v_") for name in state_of(value))
 
 
+def has_hidden_items(value: Any) -> bool:
+    """Return whether a value is a container or a BTree, whose items an index without `each` does not see."""
+    return is_container(value) or hasattr(type(value), "minKey")
+
+
 @lru_cache(1000)
 def _is_multivalued_class(cls: type) -> bool:
     return issubclass(cls, list | set | frozenset | dict | PersistentList | PersistentMapping)
@@ -425,15 +430,21 @@ def find_defaults(cls: type, names: Iterable[str], state: Mapping[str, Any]) -> 
     }
 
 
+def with_current_defaults(index: AnyIndex, cls: type) -> AnyIndex:
+    """Return an index that is not ready, and that gives the class's defaults to members without an attribute."""
+    pairs = zip(index.attributes, index.defaults, strict=True)
+    defaults = tuple(default_of(cls, name) if hasattr(cls, name) else old for name, old in pairs)
+    changes: Any = {"defaults": defaults} if isinstance(index, IndexV2) else {"default": defaults[0]}
+    return index._replace(is_ready=False, **({} if index.kind in (EACH, TEXTS) else changes))
+
+
 def default_of(cls: type, name: str) -> Any:
     """Return the class's default for an attribute, or None if there is no default that can be indexed.
 
     Members that were stored before the class gained the attribute have only this default.
     """
     default = getattr(cls, name, None)
-    if is_dataclass(cls):
-        default = next((field.default for field in fields(cls) if field.name == name), default)
-    if default is MISSING or hasattr(default, "__get__"):  # no default, or a descriptor such as a slot
+    if hasattr(default, "__get__"):  # a descriptor, such as a slot
         return None
     try:
         sort_key(default)

@@ -74,6 +74,7 @@ class IndexedCollection(Protocol[Member_co]):
     _p_jar: Any
     _p_oid: Any
     _stored_defaults: frozenset[str]
+    _container_attributes: frozenset[str]
 
     def index_set(self, *, flush: bool = False) -> IndexSet: ...
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import builtins
 import logging
+import math
 import sys
 from collections.abc import Callable, Iterable
 from datetime import date, time, timedelta
@@ -23,7 +24,7 @@ from persistent import Persistent
 from .declared import EACH, SORTED, TEXTS, default_of
 from .index_set import IndexSet
 from .introspection import read_annotations
-from .sort_keys import BYTES, DATETIME, DURATION, ENUM, IDENTIFIER, NONE, NUMBER, OBJECT, TEXT, TIME, TUPLE
+from .sort_keys import BYTES, DATETIME, DURATION, ENUM, IDENTIFIER, NUMBER, OBJECT, TEXT, TIME, TUPLE
 
 #: The kind of key for each type, in the order in which `sort_key` tests the types.
 _KINDS: dict[type, int] = {
@@ -86,28 +87,27 @@ def find_member_class(index_set: IndexSet) -> Any:
 
 
 def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True) -> dict[str, str]:
-    """Return the indexed attributes whose class default the members may lack, because it has changed.
+    """Return the indexed attributes that members may lack, and whose class default is not the index's default.
 
     The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
     proves that no member lacks it.
     """
-    found, classes = {}, [cls] if cls else []
+    found, classes, stored = {}, [cls] if cls else [], index_set.collection._stored_defaults
     for each in classes:  # the list grows
         classes += type.__subclasses__(each)
         for label, index in index_set.indexes.items():
-            for position, name in enumerate(index.attributes):
-                if (old := index.defaults[position]) is not None and each is cls and hasattr(cls, name):
-                    key = f"{name}={(default := default_of(cls, name))!r}"
-                    if default != old and key not in index_set.collection._stored_defaults:
-                        found[key] = name
-                if old is not None or getattr(each, name, None) is None:
+            for name, old in zip(index.attributes, index.defaults, strict=True):
+                if not hasattr(each, name) or name in stored or (default := default_of(each, name)) == old:
                     continue
-                key = name if getattr(cls, name, None) is not None else f"{each.__qualname__}.{name}"
-                default = None if key in index_set.collection._stored_defaults else default_of(each, name)
-                if default if index.kind in (EACH, TEXTS) else default is not None:
-                    is_provable = are_missed and key != name == label and index.kind == SORTED
-                    if not is_provable or _may_hold(index_set, name, {NONE[0]}):
-                        found[key] = name
+                is_inherited = hasattr(cls, name) and default_of(cls, name) is default
+                key = name if is_inherited else f"{each.__qualname__}.{name}"
+                if key in stored or (index.kind in (EACH, TEXTS) and not default):
+                    continue
+                if are_missed and key != name == label and index.kind == SORTED and index.is_ready:
+                    lacking = index.indexed_value({})  # the key of the members that lack the attribute
+                    if not index_set.trees[name].keys(lacking, (*lacking, math.inf)):
+                        continue
+                found[key] = name
     return found
 
 

@@ -19,6 +19,7 @@ from ..attributes import is_slot
 from ..introspection import read_annotations
 from .containers import copy_with_contents
 from .schema import (
+    ANY_ATTRIBUTE,
     assigned_attributes,
     attribute_types,
     constructor_parameters,
@@ -43,7 +44,10 @@ def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = froze
     missing = [name for name in required_attributes(cls) if name not in values]
     absent = missing
     if missing and not dataclasses.is_dataclass(cls) and not values.keys() <= parameters.keys():  # a dump
-        assigned = [name for name in assigned_attributes(cls) or missing if not hasattr(cls, name)]
+        assigned = {*assigned_attributes(cls)}
+        if not assigned or ANY_ATTRIBUTE in assigned:  # only annotations can say what the code does not show
+            assigned |= {name for name in attribute_types(cls) if _is_annotated(cls, name)} or {*missing}
+        assigned = {name for name in assigned if name != ANY_ATTRIBUTE and not hasattr(cls, name)}
         absent = sorted(name for name in assigned if values.keys().isdisjoint({name, name.lstrip("_")}))
     if absent:
         raise ValueError(
@@ -130,7 +134,8 @@ def _require_same_type(cls: type, name: str, held: Any, value: Any, typed: Set[s
         return
     is_widened = type(held) is int and hint in (float, Decimal)
     is_compatible = is_empty or value is None or is_widened or hint in (Any, object)
-    if is_compatible and assigned_attributes(cls).get(name, is_empty):
+    is_hidden = ANY_ATTRIBUTE in assigned_attributes(cls) and name in constructor_parameters(cls)
+    if is_compatible and assigned_attributes(cls).get(name, is_empty and not is_hidden):
         return
     if not isinstance(getattr(cls, name, None), property) and not _is_annotated(cls, name):
         raise ValueError(

@@ -207,6 +207,7 @@ def _begin(oid: bytes, connection: Connection) -> dict[str, bytes]:
         collection.reindex()
         connection.flush()
     collection.upgrade_text_index()
+    collection._begin_rebuild()
     indexes = collection.index_set().indexes.values()
     if _find_progress_tree(collection) is None and not all(index.is_ready for index in indexes):
         setattr(collection, PROGRESS_ATTRIBUTE, Uniques())  # concurrent rebuilds share the tree

@@ -11,9 +11,10 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from contextlib import suppress
 from difflib import get_close_matches
 from functools import cached_property, partial
-from itertools import chain
+from itertools import chain, islice
 from numbers import Number
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,7 +23,16 @@ from raftstorage.client.objects.records.index_state import state_of
 from raftstorage.proto.tids import Z64
 
 from ..attributes import require_current_entries, require_stored
-from ..declared import EACH, AnyIndex, default_of, find_defaults, is_container, is_multivalued, is_nocase
+from ..declared import (
+    EACH,
+    AnyIndex,
+    default_of,
+    find_defaults,
+    has_hidden_items,
+    is_container,
+    is_multivalued,
+    is_nocase,
+)
 from ..index_set import IndexedCollection, IndexSet
 from ..index_trees import Uniques
 from ..introspection import read_annotations
@@ -513,7 +523,7 @@ def _plan_ranges(
     if check_types and name in scope.indexes and scope.indexes[name].kind != EACH:
         require_searchable_type(scope.index_set, name, [low[0] for low, _ in ranges])
         if ranges and ranges[-1].low[0] != NONE[0]:
-            _require_no_container_entry(scope, name, ranges[-1].low)
+            _require_no_container_entry(scope, name, ranges)
     scope.searched.add(name)
     if not scope.has_index(name):
         scope.require_attribute(name)
@@ -534,32 +544,41 @@ def _plan_ranges(
     return Union(scope, [found, Complement(scope, IndexScan(tree, [ALL_KEYS], something, has_duplicates=True))])
 
 
-def _require_no_container_entry(scope: QueryContext, name: str, low: Key) -> None:
-    """Raise TypeError if an index without `each` has persistent containers instead of values from `low` on."""
-    try:
-        if name in scope.trees:
-            keys = [scope.trees[name].minKey(min(low, (OBJECT,)))]
-        else:
-            paths = [(index.attributes, tree) for index, tree in scope.composites if name in index.attributes]
-            keys = [tree.maxKey()[1][attributes.index(name)] for attributes, tree in paths]
-        for key in keys:
-            if key[0] == OBJECT and _may_be_item(scope.jar, low, value := scope.jar.get(key[1])):
-                _require_single_value(name, value)
-    except (ValueError, KeyError):  # there is no such entry, or its object does not exist
-        pass
+def _require_no_container_entry(scope: QueryContext, name: str, ranges: Sequence[Range]) -> None:
+    """Raise TypeError if an index without `each` has a persistent container whose items the search may mean.
+
+    Older releases do not record that they have indexed a container, so one entry is examined in any case.
+    """
+    paths = [(tree, index.attributes.index(name)) for index, tree in scope.composites if name in index.attributes]
+    keys: Iterable[Key]
+    if name in scope.collection._container_attributes and _seeks_items(scope.jar, ranges):
+        keys = (entry[1][position] for tree, position in paths for entry in tree)
+        keys = scope.trees[name].keys((OBJECT,), (OBJECT + 1,)) if name in scope.trees else keys
+    elif name in scope.trees:
+        keys = islice(scope.trees[name].keys(min(ranges[-1].low, (OBJECT,))), 1)
+    else:
+        keys = [tree.maxKey()[1][position] for tree, position in paths if tree]
+    for oid in (key[1] for key in keys if key[0] == OBJECT):
+        with suppress(KeyError):  # the object does not exist
+            _require_no_searched_items(scope.jar, name, ranges, scope.jar.get(oid))
 
 
-def _may_be_item(jar: Any, searched: Key, value: Any) -> bool:
-    """Return whether a search could be meant for the items of a persistent object that is indexed as a whole."""
-    if searched[0] != OBJECT:
-        return bool(searched[0] != NONE[0])
-    return len(searched) > 1 and is_container(value) and not is_multivalued(jar.get(searched[1]))
+def _seeks_items(jar: Any, ranges: Sequence[Range]) -> bool:
+    """Return whether a search is for a plain value, or for an object that is not a container itself."""
+    lows = (low for low, _ in ranges if low[0] != NONE[0])
+    return any(low[0] != OBJECT or (len(low) > 1 and not is_multivalued(jar.get(low[1]))) for low in lows)
+
+
+def _require_no_searched_items(jar: Any, name: str, ranges: Sequence[Range], value: Any) -> None:
+    """Raise TypeError if a search could be meant for the items of an object that is indexed as a whole."""
+    if ranges and (ranges[-1].low[0] != OBJECT or is_container(value)) and _seeks_items(jar, ranges):
+        _require_single_value(name, value)
 
 
 def _require_single_value(name: str, value: Any) -> None:
     """Raise TypeError for a container whose items the query cannot see, or a number without an index key."""
     is_plain = not isinstance(value, Persistent | tuple) and isinstance(value, Number | Sized)
-    if is_plain or is_container(value) or hasattr(type(value), "minKey"):
+    if is_plain or has_hidden_items(value):
         raise TypeError(
             f"cannot search .{name} for this value: a member has a {type(value).__name__} there. Store a "
             f'supported value, or a list that is declared as each("{name}")'
@@ -567,30 +586,25 @@ def _require_single_value(name: str, value: Any) -> None:
 
 
 def _range_predicate(scope: QueryContext, name: str, ranges: Sequence[Range]) -> Predicate:
-    index, low = scope.indexes.get(name), ranges[-1].low if ranges else NONE
+    index = scope.indexes.get(name)
     return lambda cls, state: any(
-        contains_key(ranges, key) for key in _attribute_keys(scope, cls, state, name, index, low)
+        contains_key(ranges, key) for key in _attribute_keys(scope, cls, state, name, index, ranges)
     )
 
 
 def _attribute_keys(
-    scope: QueryContext, cls: type, state: Any, name: str, index: AnyIndex | None, low: Key
+    scope: QueryContext, cls: type, state: Any, name: str, index: AnyIndex | None, ranges: Sequence[Range]
 ) -> Sequence[Key]:
     """Return the keys by which a member's attribute is compared. A container has one key per item."""
     if name not in state and (index is None or not index.is_ready):
         require_stored(cls, name)
     if index is not None:
         found = index.indexed_value(state)
-        if (
-            index.kind != EACH
-            and found[0] == OBJECT
-            and not index.is_ready
-            and _may_be_item(scope.jar, low, state.get(name))
-        ):
-            _require_single_value(name, state.get(name))
+        if index.kind != EACH and found[0] == OBJECT and not index.is_ready:
+            _require_no_searched_items(scope.jar, name, ranges, state.get(name))
         return (found or (NONE,)) if index.kind == EACH else (found,)
     value = state[name] if name in state else default_of(cls, name)
-    has_items, keys = is_multivalued(value), []
+    has_items, keys, low = is_multivalued(value), [], ranges[-1].low if ranges else NONE
     # A persistent container also matches itself. A folder is not None when it is empty.
     for item in chain(value if has_items else (), (value,) if not has_items or hasattr(value, "_p_oid") else ()):
         if scope.has_links:

@@ -1,6 +1,7 @@
 """A load stores only what a declaration or the constructor vouches for."""
 
 import io
+from contextlib import nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client.collections import Collection, InvalidFile, dump_csv, load_csv, load_jsonl
+from raftstorage.client.collections.files.instances import create_instance, update_attribute
 from raftstorage.client.collections.files.schema import assigned_attributes
 
 from tests.unit.client.collections.invoices import Status, Thing
@@ -90,6 +92,66 @@ def test_what_a_constructor_delegates_counts_as_its_own(connection, text, refusa
         load(connection, [Delegating(1, "a", 1.0)], text, types={"stock": int})
 
 
+class Stored(Persistent):
+    def __init__(self, code, status, raw=None):
+        self.code, self.status = code, status
+
+
+def convert(status):
+    return status and Status(status)
+
+
+def set_status(obj, status):
+    obj.status = convert(status)
+
+
+def define(body, annotations=()):
+    """Return a class whose constructor has this body."""
+    base = "Stored" if "__init__" in body else "Persistent"
+    source = f"class Made({base}):\n def __init__(self, code: int, secret: str, status: str | None):\n  {body}"
+    exec(source, names := dict(globals()))  # noqa: S102
+    names["Made"].__annotations__ = dict(annotations)
+    return names["Made"]
+
+
+INDIRECT = [
+    "self.code = code; setattr(self, 'status', convert(status))",
+    "self.code = code; [setattr(self, name, convert(status)) for name in ['status']]",
+    "self.code = code; self.__dict__.update(status=convert(status))",
+    "self.code = code; vars(self)['status'] = convert(status)",
+    "self.code = code; super().__setattr__('status', convert(status))",
+    "self.code = code\n  def assign(): self.status = convert(status)\n  assign()",
+    "self.code = code; set_status(self, status)",
+    "self.code = code; alias = self; alias.status = convert(status)",
+    "super().__init__(code, convert(status))",
+    "super().__init__(code, status=status and Status(status))",
+    "super().__init__(code, convert(status), status)",
+    "status = convert(status); Stored.__init__(self, code, status)",
+]
+DIRECT = [
+    "super().__init__(code, status)",
+    "super().__init__(code=code, status=status)",
+    "super(Made, self).__init__(code, status, **{})",
+    "Stored.__init__(self, code, status); self.kind = type(self).__name__",
+]
+
+
+@pytest.mark.parametrize("body", INDIRECT + DIRECT)
+def test_only_a_visible_assignment_proves_a_type(body):
+    member = define(body)(1, "x", None)
+    with pytest.raises(ValueError, match="may convert") if body in INDIRECT else nullcontext():
+        update_attribute(member, "status", "paid", repr, set())
+    assert member.status == (None if body in INDIRECT else "paid")
+
+
+@pytest.mark.parametrize("body", INDIRECT)
+def test_a_row_needs_the_attributes_that_a_constructor_assigns_indirectly(body):
+    with pytest.raises(ValueError, match=r"requires.* 'status'"):
+        create_instance(define(body), {"code": 1, "stock": 5})
+    annotated, row = define(body, {"code": int, "status": Status}), {"code": 1, "status": Status.PAID, "stock": 5}
+    assert vars(create_instance(annotated, row)) == row
+
+
 def test_a_cell_keeps_a_type_that_the_application_assigned(connection):
     product = Product(1, "x", 0)
     product.price = Decimal("1.10")
@@ -110,7 +172,7 @@ class Assigning(Base):
         self.d, self.e, self.f = d, e, e
         self.g = str(g) if a else g
         self.h = h or ()
-        self.i, a.j, self._v_k = i, i, lambda: self
+        self.i, a.j, self._v_k = i, i, self
 
 
 def test_only_an_argument_that_is_stored_as_it_is_describes_its_attribute():

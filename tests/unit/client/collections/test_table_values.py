@@ -5,6 +5,7 @@ of QUERIES: the numbers of the members that it finds, "-" for none, or "!" for a
 """
 
 from collections import deque
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -19,6 +20,7 @@ from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, StillReferred, at_least, each, nocase, not_, one_of
+from raftstorage.client.collections.indexing import repair
 
 from tests.unit.client.collections.invoices import Thing
 from tests.unit.client.collections.thresholds import each_threshold, sample, set_thresholds
@@ -260,6 +262,88 @@ def test_a_changed_default_applies_to_members_that_an_older_class_added(monkeypa
             things.rebuild()
             connection.sync()
     assert index == "none" or "scanning" not in things.find(v="a").explain()
+
+
+@pytest.mark.parametrize("moment", ["before a rebuild", "during a rebuild", "after a rebuild"])
+@pytest.mark.parametrize("cls", [Defaulted, DefaultedPart])
+@pytest.mark.parametrize(
+    ("index", "first", "last"),
+    [*product(["plain", "nocase", "composite"], [None, "a"], ["b"]), ("plain", "a", None), ("each", None, ["b"])],
+    ids=str,
+)
+def test_a_default_applies_whenever_an_older_class_adds_a_member(
+    monkeypatch, connection, index, first, last, cls, moment
+):
+    def add_with_older_class():
+        with monkeypatch.context() as patch, connection.db().transaction() as other:
+            for each in (Defaulted, DefaultedPart):
+                patch.delattr(each, "v", raising=False)
+            other.root.things.add(cls(n=len(other.root.things)))
+
+    def add_and_finish(*arguments, finish=repair._finish):
+        monkeypatch.setattr(repair, "_finish", finish)
+        add_with_older_class()
+        return finish(*arguments)
+
+    monkeypatch.setattr(Defaulted, "v", first, raising=False)
+    things = connection.root.things = Collection(Defaulted, **INDEXES[index])
+    connection.transaction_manager.commit()
+    add_with_older_class()
+    monkeypatch.setattr(cls, "v", last, raising=False)
+    if moment == "during a rebuild":
+        monkeypatch.setattr(repair, "_finish", add_and_finish)
+    if moment != "before a rebuild":
+        things.rebuild()
+    if moment == "after a rebuild":
+        add_with_older_class()
+    for _ in ("as it is", "rebuilt"):
+        connection.sync()
+        assert [things.find(v=value).count() for value in (last and "b", first)] == [len(things), 0]
+        things.rebuild()
+    connection.sync()
+    assert ("scanning" in things.find(v="b").explain(), things.check()) == (False, [])
+
+
+@dataclass(eq=False)
+class Vehicle(Persistent):
+    wheels: int = 4
+
+
+class Truck(Vehicle):
+    wheels = 6  # without an annotation, this does not replace the field's default
+
+
+@pytest.mark.parametrize("indexes", [[], ["wheels"]], ids=str)
+def test_a_member_without_a_field_has_the_attribute_of_its_class(connection, indexes):
+    vehicles = connection.root.vehicles = Collection(Vehicle, indexes=indexes)
+    truck = vehicles.add(Truck.__new__(Truck))
+    assert (list(vehicles.find(wheels=6)), truck.wheels) == ([truck], 6)
+
+
+@pytest.mark.parametrize("state", ["uncommitted", "committed", "scanned", "rebuilt"])
+@pytest.mark.parametrize("index", ["plain", "composite"])
+@pytest.mark.parametrize("create", [Thing, lambda: "a"], ids=["reference", "text"])
+def test_one_container_among_other_values_is_noticed(connection, create, index, state):
+    values = [item := create(), PersistentList([item]), create()]
+    for value in values:
+        if isinstance(value, Persistent):
+            connection.add(value)
+    is_declared_later = state in ("scanned", "rebuilt")
+    things = connection.root.things = Collection(Thing, **({} if is_declared_later else INDEXES[index]))
+    _, owner, _ = (things.add(Thing(n=n, v=value)) for n, value in enumerate(values))
+    if state != "uncommitted":
+        connection.transaction_manager.commit()
+        things.declare(**INDEXES[index])
+        connection.transaction_manager.commit()
+    if state == "rebuilt":
+        things.rebuild()
+        connection.sync()
+    for searched in (item, one_of(item, values[1])):
+        with pytest.raises(TypeError, match="a member has a PersistentList"):
+            list(things.find(v=searched))
+    assert list(things.find(v=values[1])) == [owner]
+    things.remove(owner)
+    assert 0 in numbers(things.find(v=item))
 
 
 @pytest.mark.parametrize("index", ["plain", "unique", "each"])
