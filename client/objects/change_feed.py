@@ -27,7 +27,7 @@ from ..storage.errors import zodb_errors
 from ..storage.features import StorageFeatures
 from ..zodb import POSException
 from .history.entries import decode_text
-from .records.graph import PREFETCH_BATCH_SIZE
+from .records.graph import PREFETCH_BATCH_SIZE, load_record_before
 
 log = logging.getLogger(__name__)
 
@@ -50,12 +50,9 @@ def load_references(
         if len(batch) > 1 and features.has_prefetch and not features.has_native_mvcc:
             storage.prefetch(batch, before)
         for oid in batch:
+            found = load_record_before(storage, oid, before)
             try:
-                found = storage.loadBefore(oid, before)
-            except KeyError:
-                found = None
-            try:
-                yield oid, None if found is None else set(references(found[0]))
+                yield oid, None if found is None else set(references(found))
             except ValueError:
                 yield oid, set()
 

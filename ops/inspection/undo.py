@@ -12,12 +12,13 @@ from raftstorage.client.objects.database import Database
 from raftstorage.client.objects.history.undo import UndoError
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.records.classes import ClassResolver
+from raftstorage.client.objects.records.graph import load_record_before
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import AFTER_ALL_TIDS
 from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
-from ZODB.POSException import ConflictError, POSKeyError
+from ZODB.POSException import ConflictError
 
 from .allowed_classes import COLLECTION_CLASSES
 from .log import printable
@@ -141,20 +142,11 @@ def _undo_part(
 def _describe_changes(storage: ClientStorage, undone: Mapping[bytes, bytes]) -> list[Change]:
     found = []
     for oid, tid in undone.items():
-        earlier, current = _load_before(storage, oid, tid), _load_before(storage, oid, AFTER_ALL_TIDS)
+        earlier, current = load_record_before(storage, oid, tid), load_record_before(storage, oid, AFTER_ALL_TIDS)
         effect = "removed" if earlier is None else "restored" if current is None else "changed"
         data = current if earlier is None else earlier
         found.append(Change(oid, effect, "?" if data is None else summarize(data).class_name))
     return found
-
-
-def _load_before(storage: ClientStorage, oid: bytes, before: bytes) -> bytes | None:
-    """Return the object's last record before the tid `before`, or None if it did not exist then."""
-    try:
-        found = storage.loadBefore(oid, before)
-    except POSKeyError:
-        return None
-    return None if found is None else found[0]
 
 
 def as_json(undone: UndoResult) -> dict[str, Any]:

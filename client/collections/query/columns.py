@@ -23,7 +23,7 @@ from ..unloading import Unloader
 from .composite import IndexPath, find_paths, intersect, is_cheaper_to_load, use_composites
 from .conditions import ALL_KEYS, intersect_ranges
 from .fields import Field, load_columns
-from .planner import MAX_BATCH_OBJECTS, IdBatches, PlanNode, QueryContext
+from .planner import MAX_BATCH_OBJECTS, IdBatches, PlanNode, QueryContext, split_batches
 
 #: Member ids are looked up in an array, unless they are so sparse that it would exceed this size.
 MAX_ARRAY_BYTES_PER_MEMBER = 256
@@ -63,9 +63,8 @@ class Selection:
 
     def id_batches(self) -> IdBatches:
         """Yield the ids of the matches, in batches that can be loaded in one round trip."""
-        for batch in self.unloader.read_batches(use_composites(self.scope, self.node).id_batches()):
-            for begin in range(0, len(batch), MAX_BATCH_OBJECTS):
-                yield batch[begin : begin + MAX_BATCH_OBJECTS]
+        batches = use_composites(self.scope, self.node).id_batches()
+        return split_batches(self.unloader.read_batches(batches), MAX_BATCH_OBJECTS)
 
     def new_table(self) -> Any:
         """Return a compact table with an unsigned integer for each member id, which is 0 at first."""

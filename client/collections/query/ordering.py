@@ -26,7 +26,7 @@ from .planner import (
     FullScan,
     PlanNode,
     QueryContext,
-    growing_batches,
+    split_batches,
 )
 
 
@@ -190,7 +190,7 @@ class Order:
         attributes, is_composite = self._sorted_attributes, path.is_composite
         budget = math.inf if self._filter is None else 2 * self._filter.cost * OBJECT_LOAD_COST
         batches = path.entry_batches(reverse=self.is_descending)
-        for batch in batches if self._filter is None else growing_batches(batches):
+        for batch in batches if self._filter is None else split_batches(batches):
             kept = None if self._filter is None else set(self._filter.filter_ids(list(map(itemgetter(2), batch))))
             for kind, value, number in batch:
                 if kept is None or number in kept:

@@ -273,11 +273,7 @@ class ObjectFilter(PlanNode):
         return self._source.cost * OBJECT_LOAD_COST
 
     def id_batches(self) -> IdBatches:
-        for batch in self._source.id_batches():
-            yield from (
-                self._inspect(batch[begin : begin + MAX_BATCH_OBJECTS])
-                for begin in range(0, len(batch), MAX_BATCH_OBJECTS)
-            )
+        return map(self._inspect, split_batches(self._source.id_batches(), MAX_BATCH_OBJECTS))
 
     def filter_ids(self, member_ids: list[int]) -> list[int]:
         return self._inspect(self._source.filter_ids(member_ids))
@@ -401,9 +397,7 @@ class Intersection(PlanNode):
         return min(part.cost for part in self.children)
 
     def id_batches(self) -> IdBatches:
-        return (
-            self._filter_by(some, self.children[1:]) for some in growing_batches(self.children[0].id_batches())
-        )
+        return (self._filter_by(some, self.children[1:]) for some in split_batches(self.children[0].id_batches()))
 
     def filter_ids(self, member_ids: list[int]) -> list[int]:
         return self._filter_by(member_ids, self.children)
@@ -525,17 +519,14 @@ def _plan_ranges(
         if ranges and ranges[-1].low[0] != NONE[0]:
             _require_no_container_entry(scope, name, ranges)
     scope.searched.add(name)
+    if scope.has_index(name) and scope.indexes[name].kind != EACH:
+        return OrderedIndexScan(scope, name, ranges, describe)
+    scan = ObjectFilter(scope, describe, _range_predicate(scope, name, ranges))
     if not scope.has_index(name):
         scope.require_attribute(name)
-        scan = ObjectFilter(scope, describe, _range_predicate(scope, name, ranges))
         scan.condition = AttributeRanges(name, ranges, describe)
         return scan
-    if scope.indexes[name].kind != EACH:
-        return OrderedIndexScan(scope, name, ranges, describe)
-    tree = scope.trees[name]
-    found = IndexScan(
-        tree, ranges, ObjectFilter(scope, describe, _range_predicate(scope, name, ranges)), has_duplicates=True
-    )
+    found = IndexScan(tree := scope.trees[name], ranges, scan, has_duplicates=True)
     if not contains_key(ranges, NONE):
         return found
     something = ObjectFilter(
@@ -618,15 +609,15 @@ def _attribute_keys(
     return [*keys, NONE] if has_items and not value and is_container(value) else keys
 
 
-def growing_batches(lists: Iterable[list[Item]]) -> Iterator[list[Item]]:
-    """Split batches into smaller ones that start short and grow, because the caller may stop early."""
-    size = 20
+def split_batches(lists: Iterable[list[Item]], size: int | None = None) -> Iterator[list[Item]]:
+    """Split batches into smaller ones. By default they start short and grow, because the caller may stop early."""
+    step = size or 20
     for batch in lists:
         begin = 0
         while begin < len(batch):
-            yield batch[begin : begin + size]
-            begin += size
-            size += size // 2
+            yield batch[begin : begin + step]
+            begin += step
+            step = size or step + step // 2
 
 
 def _unfilled_attributes(index_set: IndexSet) -> set[str]:

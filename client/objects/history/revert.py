@@ -151,11 +151,9 @@ def _members_of(connection: IndexingConnection, collection: bytes) -> set[bytes]
 def _drop_members(connection: IndexingConnection, collection: bytes, members: Iterable[bytes]) -> None:
     """Remove a reverted collection from the index state of objects that are no longer its members."""
     for oid in members:
-        member = connection.get(oid)
-        entries = dict(entries_of(member))
+        entries = entries_of(connection.get(oid))
         if entries.pop(int.from_bytes(collection), None) is not None:
-            set_entries(member, entries)
-            member._p_changed = True
+            _reindex(connection, oid, entries)
 
 
 def _index_reverted(

@@ -29,7 +29,7 @@ from ..interfaces import DatabaseContext, ObjectReader
 from ..mvcc import Snapshot, current_serial
 from ..records.btrees import is_tree
 from ..records.conflict_resolution import ConflictResolver, recomputes_entries
-from ..records.graph import decode_record, load_record
+from ..records.graph import decode_record, load_record, load_record_before
 from ..records.index_state import INDEXED, protected_memberships
 from ..records.kinds import is_collection_record, is_index_record, is_tree_record
 from .entries import undo_id
@@ -93,7 +93,7 @@ def undo(
             if Z64 in oids:
                 root_tids.append(tid)
         # Without a root, no program could open the database.
-        if root_tids and _load_before(storage, Z64, min(root_tids)) is None:
+        if root_tids and load_record_before(storage, Z64, min(root_tids)) is None:
             raise POSException.UndoError("Can't undo the creation of the root object", Z64)
         tid = None
         if snapshot.features.can_edit_pending:
@@ -151,7 +151,7 @@ def _audit_other_storage(
     for tid, oid in product(tids, oids):
         with suppress(KeyError):
             if (written := storage.loadBefore(oid, next_tid(tid))) is not None and written[1] == tid:
-                revisions.append((oid, tid, written[0], _load_before(storage, oid, tid) or b""))
+                revisions.append((oid, tid, written[0], load_record_before(storage, oid, tid) or b""))
                 undone[oid] = tid
     for oid, tid, _, old in revisions:  # the earlier indexes would lack the changes of later transactions
         if old and is_collection_record(old, database.classes) and tid != storage.lastTransaction():
@@ -176,7 +176,7 @@ def _audit_other_storage(
 def _past_memberships(storage: Any, tids: Mapping[bytes, bytes], member: bytes, referred: bytes) -> set[int]:
     """Implement `PastMemberships` for an undo. `tids` has the undone transaction of each object."""
     tid = tids.get(member) or min(tids.values())
-    return protected_memberships(referred, _load_before(storage, referred, tid))
+    return protected_memberships(referred, load_record_before(storage, referred, tid))
 
 
 @contextmanager
@@ -210,14 +210,6 @@ def _describe_object(connection: ObjectReader, oid: bytes) -> str:
             outer = tuple(takewhile(lambda step: step is not MEMBERS_STEP, route))
             return f"{name}, {'a member of ' if len(outer) < len(route) else ''}{format_route(outer)}"
     return name
-
-
-def _load_before(storage: Any, oid: bytes, tid: bytes) -> bytes | None:
-    """Return an object's record just before transaction `tid`, or None if the object did not exist."""
-    with suppress(KeyError):
-        found: tuple[bytes, ...] | None = storage.loadBefore(oid, tid)
-        return None if found is None else found[0]
-    return None
 
 
 def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Mapping[bytes, bytes]) -> set[bytes]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copyreg
 import pickle
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from io import BytesIO
 from typing import Any, NamedTuple
 
@@ -45,6 +46,14 @@ def load_record(connection: ObjectReader | Snapshot, oid: bytes) -> bytes | None
         return connection.load(oid)[0]
     except POSException.POSKeyError:
         return None
+
+
+def load_record_before(storage: Any, oid: bytes, tid: bytes) -> bytes | None:
+    """Return an object's record just before transaction `tid`, or None if the object did not exist."""
+    with suppress(KeyError):
+        found: tuple[bytes, ...] | None = storage.loadBefore(oid, tid)
+        return None if found is None else found[0]
+    return None
 
 
 def decode_record(storage: Any, record: bytes | None) -> bytes | None:
