@@ -108,7 +108,7 @@ def _trace_variables(code: CodeType, followed: set[str]) -> tuple[str, list[Any]
     Returns the name of `self`, each attribute that the method assigns with the unchanged variable that it gets,
     the unchanged variables that it passes to a function in `followed`, and those that it uses in another way.
     """
-    this, stored, passed, used = "".join(code.co_varnames[:1]), [], set(), set()
+    this, stored, passed, used = "".join(code.co_varnames[:1]), [], set[Any](), set[Any]()
     stack: list[Any] = []  # the name of the variable that each value comes from, or _FOLLOWED, or None
     steps = [step for step in dis.get_instructions(code) if step.opname not in ("KW_NAMES", "EXTENDED_ARG")]
     changed = {step.argrepr.split(", ")[0] for step in steps if re.match("STORE_(FAST|DEREF)", step.opname)}

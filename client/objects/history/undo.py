@@ -30,7 +30,7 @@ from ..mvcc import Snapshot, current_serial
 from ..records.btrees import is_tree
 from ..records.conflict_resolution import ConflictResolver, recomputes_entries
 from ..records.graph import decode_record, load_record, load_record_before
-from ..records.index_state import INDEXED, protected_memberships
+from ..records.index_state import INDEXED, attributes_in, protected_memberships
 from ..records.kinds import is_collection_record, is_index_record, is_tree_record
 from .entries import undo_id
 
@@ -40,6 +40,8 @@ MAX_LISTED_OBJECTS = 20
 MAX_ROUTE_SEARCH_VALUES = 300
 #: A deeper tree is corrupt, and may contain a cycle.
 MAX_TREE_DEPTH = 64
+#: What a collection records about its members. An undo keeps these attributes, because later members rely on them.
+_MEMBER_FACTS = dict.fromkeys(("_stored_defaults", "_container_attributes"))
 _DECLARATION_CHANGED = (
     "the transaction changed the declaration of a collection: apply the earlier declaration instead"
 )
@@ -222,10 +224,16 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Ma
     storage, stored = snapshot.storage, _read_pending(snapshot, data, tids)
     past = partial(_past_memberships, storage, tids)
     members, undone, deleted = [], [], []
-    for oid, (record, _, _) in stored.items():
+    for oid, (record, _, _) in list(stored.items()):
         now = load_record(snapshot, oid)
         if record and now and is_collection_record(record, database.classes):
-            raise POSException.UndoError(_DECLARATION_CHANGED, oid)
+            with database.at(storage.lastTransaction()) as view:
+                old, new = (attributes_in(view.reader.load_state(each)) | _MEMBER_FACTS for each in (record, now))
+                if old != new or record == now:
+                    raise POSException.UndoError(_DECLARATION_CHANGED, oid)
+            storage.discard_pending([oid], data)
+            del stored[oid]
+            continue
         if now and not record and is_collection_record(now, database.classes):
             deleted.append(oid)
         members.append(StoredMember(oid, record or None, now))

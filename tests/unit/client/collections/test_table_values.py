@@ -276,8 +276,8 @@ def test_a_default_applies_whenever_an_older_class_adds_a_member(
 ):
     def add_with_older_class():
         with monkeypatch.context() as patch, connection.db().transaction() as other:
-            for each in (Defaulted, DefaultedPart):
-                patch.delattr(each, "v", raising=False)
+            for owner in (Defaulted, DefaultedPart):
+                patch.delattr(owner, "v", raising=False)
             other.root.things.add(cls(n=len(other.root.things)))
 
     def add_and_finish(*arguments, finish=repair._finish):
@@ -344,6 +344,21 @@ def test_one_container_among_other_values_is_noticed(connection, create, index, 
     assert list(things.find(v=values[1])) == [owner]
     things.remove(owner)
     assert 0 in numbers(things.find(v=item))
+
+
+def test_undoing_the_first_container_leaves_later_containers_noticed(connection):
+    things = connection.root.things = Collection(Thing, **INDEXES["plain"])
+    item, tids = things.add(Thing(n=0)), []
+    for n, value in enumerate([item, PersistentList(), PersistentList([item])], 1):
+        connection.add(value)
+        things.add(Thing(n=n, v=value))
+        connection.transaction_manager.commit()
+        tids.append(connection.db().storage.lastTransaction())
+    connection.db().undo(tids[1])
+    connection.sync()
+    assert (sorted(numbers(things)), things.check()) == ([0, 1, 3], [])
+    with pytest.raises(TypeError, match="a member has a PersistentList"):
+        things.find(v=item).count()
 
 
 @pytest.mark.parametrize("index", ["plain", "unique", "each"])
