@@ -46,7 +46,8 @@ def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = froze
     if missing and not dataclasses.is_dataclass(cls) and not values.keys() <= parameters.keys():  # a dump
         assigned = {*assigned_attributes(cls)}
         if not assigned or ANY_ATTRIBUTE in assigned:  # only annotations can say what the code does not show
-            assigned |= {name for name in attribute_types(cls) if _is_annotated(cls, name)} or {*missing}
+            annotated = {name for name in attribute_types(cls) if _is_annotated(cls, name)}
+            assigned |= annotated if values.keys() <= annotated else {*annotated, *missing}
         assigned = {name for name in assigned if name != ANY_ATTRIBUTE and not hasattr(cls, name)}
         absent = sorted(name for name in assigned if values.keys().isdisjoint({name, name.lstrip("_")}))
     if absent:

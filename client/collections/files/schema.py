@@ -15,7 +15,7 @@ from ..introspection import read_annotations, read_signature
 #: The type of an attribute that has no annotation, or an annotation that cannot be evaluated.
 UNKNOWN: Any = object()
 
-#: Stands for the attributes that a constructor assigns by `setattr`, through `__dict__` or in another function.
+#: Stands for the attributes that a constructor assigns by a computed name, through `__dict__` or in another function.
 ANY_ATTRIBUTE = "*"
 
 _FOLLOWED = object()
@@ -109,7 +109,7 @@ def _trace_variables(code: CodeType, followed: set[str]) -> tuple[str, list[Any]
     the unchanged variables that it passes to a function in `followed`, and those that it uses in another way.
     """
     this, stored, passed, used = "".join(code.co_varnames[:1]), [], set[Any](), set[Any]()
-    stack: list[Any] = []  # the name of the variable that each value comes from, or _FOLLOWED, or None
+    stack: list[Any] = []  # for each value: its variable's name, (constant,), `setattr`, _FOLLOWED or None
     steps = [step for step in dis.get_instructions(code) if step.opname not in ("KW_NAMES", "EXTENDED_ARG")]
     changed = {step.argrepr.split(", ")[0] for step in steps if re.match("STORE_(FAST|DEREF)", step.opname)}
     for step in steps:
@@ -121,10 +121,12 @@ def _trace_variables(code: CodeType, followed: set[str]) -> tuple[str, list[Any]
         elif step.opname == "STORE_ATTR":
             owner, value = stack.pop(), stack.pop()
             stored += [(step.argval, value)] if owner == this and not step.argval.startswith("_v_") else []
+        elif step.opname == "LOAD_CONST":
+            stack.append((step.argval,))
         elif step.opname in ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"):
             operands = {"LOAD_GLOBAL": 0, "LOAD_SUPER_ATTR": 3}.get(step.opname, 1)
             stack[len(stack) - operands :] = [None] * (operands + effect)
-            stack[-1] = _FOLLOWED if step.argval in followed else None
+            stack[-1] = _FOLLOWED if step.argval in followed else setattr if step.argval == "setattr" else None
         elif step.opname == "SWAP":
             stack[-1], stack[-count] = stack[-count], stack[-1]
         elif step.opname == "BUILD_TUPLE":
@@ -138,7 +140,10 @@ def _trace_variables(code: CodeType, followed: set[str]) -> tuple[str, list[Any]
         else:  # any other result is computed
             items = [each for item in stack[effect - 1 :] for each in (item if type(item) is list else [item])]
             is_passed = _FOLLOWED in items and "CALL" in step.opname
-            (passed if is_passed else used).update(each for each in items if type(each) is str)
+            if setattr in items[:-3] and items[-3] == this and type(items[-2]) is tuple:
+                stored.append((items[-2][0], items[-1]))
+            else:
+                (passed if is_passed else used).update(each for each in items if type(each) is str)
             stack[effect - 1 :] = [None]
     return this, stored, passed, used
 

@@ -129,6 +129,7 @@ INDIRECT = [
     "status = convert(status); Stored.__init__(self, code, status)",
 ]
 DIRECT = [
+    "self.code = code; setattr(self, 'status', status)",
     "super().__init__(code, status)",
     "super().__init__(code=code, status=status)",
     "super(Made, self).__init__(code, status, **{})",
@@ -146,9 +147,11 @@ def test_only_a_visible_assignment_proves_a_type(body):
 
 @pytest.mark.parametrize("body", INDIRECT)
 def test_a_row_needs_the_attributes_that_a_constructor_assigns_indirectly(body):
-    with pytest.raises(ValueError, match=r"requires.* 'status'"):
-        create_instance(define(body), {"code": 1, "stock": 5})
-    annotated, row = define(body, {"code": int, "status": Status}), {"code": 1, "status": Status.PAID, "stock": 5}
+    for annotations in ({}, {"code": int}):
+        with pytest.raises(ValueError, match=r"requires.* 'status'"):
+            create_instance(define(body, annotations), {"code": 1, "stock": 5})
+    row = {"code": 1, "status": Status.PAID, "stock": 5}
+    annotated = define(body, {name: type(value) for name, value in row.items()})
     assert vars(create_instance(annotated, row)) == row
 
 
