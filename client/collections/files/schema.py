@@ -15,7 +15,7 @@ from ..introspection import read_annotations, read_signature
 #: The type of an attribute that has no annotation, or an annotation that cannot be evaluated.
 UNKNOWN: Any = object()
 
-#: Stands for the attributes that a constructor assigns by a computed name, through `__dict__` or in another function.
+#: Stands for what a constructor assigns by a computed name, through `__dict__` or in another function.
 ANY_ATTRIBUTE = "*"
 
 _FOLLOWED = object()
@@ -110,13 +110,18 @@ def _trace_variables(code: CodeType, followed: set[str]) -> tuple[str, list[Any]
     """
     this, stored, passed, used = "".join(code.co_varnames[:1]), [], set[Any](), set[Any]()
     stack: list[Any] = []  # for each value: its variable's name, (constant,), `setattr`, _FOLLOWED or None
-    steps = [step for step in dis.get_instructions(code) if step.opname not in ("KW_NAMES", "EXTENDED_ARG")]
+    steps = list(dis.get_instructions(code))
     changed = {step.argrepr.split(", ")[0] for step in steps if re.match("STORE_(FAST|DEREF)", step.opname)}
     for step in steps:
         stack[:0], count = [None] * (8 - len(stack)), step.arg or 0
         stack[-1] = None if step.is_jump_target else stack[-1]
         effect = dis.stack_effect(step.opcode, step.arg, jump=False)
-        if "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
+        if step.opname in ("KW_NAMES", "EXTENDED_ARG", "TO_BOOL"):
+            continue
+        if step.opname == "STORE_FAST_LOAD_FAST":
+            used.add(str(stack.pop()))
+            stack.append(None if step.argval[1] in changed else step.argval[1])
+        elif "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
             stack += [None if name in changed else name for name in step.argrepr.split(", ")]
         elif step.opname == "STORE_ATTR":
             owner, value = stack.pop(), stack.pop()

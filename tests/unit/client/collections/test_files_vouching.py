@@ -123,6 +123,8 @@ INDIRECT = [
     "self.code = code\n  def assign(): self.status = convert(status)\n  assign()",
     "self.code = code; set_status(self, status)",
     "self.code = code; alias = self; alias.status = convert(status)",
+    "self.code = code; alias = self; alias.status = status and Status(status)",
+    "super().__init__(code, status=Status.OPEN if secret == 'y' else status)",
     "super().__init__(code, convert(status))",
     "super().__init__(code, status=status and Status(status))",
     "super().__init__(code, convert(status), status)",
