@@ -85,7 +85,7 @@ def assigned_attributes(cls: Any) -> dict[str, bool]:
     If they may also assign attributes that their code does not show, the result has the key ANY_ATTRIBUTE.
     """
     found: dict[str, bool] = {}
-    converted: set[Any] = set()  # the arguments that one of the methods does not keep or hand on as they are
+    converted: set[Any] = set()  # the arguments that some method does not keep or hand on as they are
     methods = [each.__init__ for each in cls.__mro__]
     for code in (each.__code__ for each in methods if inspect.isfunction(each)):  # the list grows
         named = {name: getattr(each := getattr(cls, name, None), "fset", each) for name in code.co_names}
