@@ -2,36 +2,63 @@
 
 Tids never decrease. After a commit under a clock that was ahead, or while a clock is behind, each tid is only the
 successor of the last. Comparing tids with a time in such a period would select the wrong transactions.
+
+A period has a size: the most by which its tids may be wrong. That size moves a cutoff, and limits what is refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import (
+    MAX_CLIENT_TID,
     MAX_CLOCK_SKEW_SECONDS,
+    MAX_TID,
     NOW_TOLERANCE_SECONDS,
+    Z64,
     format_tid_time,
+    previous_tid,
     tid_to_seconds,
     timestamp_tid,
 )
 
-#: Beyond this number, the two oldest periods are merged. That refuses more times, and removes nothing.
+#: Beyond this number, old neighbouring periods are merged. That refuses more times, and removes nothing.
 MAX_PERIODS = 100
+#: The doubt about a time includes the errors of this many adjacent periods on either side.
+MAX_CHAINED_PERIODS = 4
 #: A timestamp that was rounded to milliseconds is closer than this to its tid.
 ROUNDING_SECONDS = 0.002
+#: The error of a period whose size is unknown. It exceeds the range of tids.
+UNKNOWN_ERROR = 1 << 40
 
 
 class WrongPeriod(NamedTuple):
-    """The times after `start` and up to `end`, both as tids, at which the tids were wrong."""
+    """The times after `start` and up to `end`, both as tids, at which the tids were wrong.
+
+    They may be up to `early` seconds before the real time, and up to `late` seconds after it.
+    """
 
     start: bytes
     end: bytes
+    early: int = UNKNOWN_ERROR
+    late: int = UNKNOWN_ERROR
 
     def __str__(self) -> str:
-        return f"from {format_tid_time(self.start)} to {format_tid_time(self.end)}"
+        size = f", by up to {max(self.early, self.late):,} s" if self.has_size else ""
+        return f"from {format_tid_time(self.start)} to {format_tid_time(self.end)}{size}"
+
+    @property
+    def has_size(self) -> bool:
+        return max(self.early, self.late) < UNKNOWN_ERROR
+
+    def has_time(self, tid: bytes) -> bool:
+        return self.start < tid <= self.end
+
+    def touches(self, other: WrongPeriod) -> bool:
+        return self.start <= other.end and other.start <= self.end
 
 
 Periods = tuple[WrongPeriod, ...]
@@ -41,13 +68,41 @@ class AmbiguousTime(ValueError):
     """The tids do not show which transactions had been committed by a time."""
 
 
+def find_cutoff(requested: bytes, periods: Iterable[WrongPeriod], confirmed_at: float) -> bytes:
+    """Return the tid up to which a pack or prune may delete for a time: that time, less its possible error.
+
+    Each period moves the cutoff once, and only until the cutoff has passed its end.
+    """
+    cutoff = requested
+    for period in sorted(list_unconfirmed(periods, confirmed_at), key=lambda each: each.end, reverse=True):
+        if period.has_time(cutoff):
+            # After a step forwards, the clock from which `requested` was derived may be the one that is wrong.
+            is_step_forwards = period.has_size and not period.late
+            cutoff = max(_shift(cutoff, -period.early), Z64 if is_step_forwards else period.start)
+    return cutoff
+
+
+def list_unconfirmed(periods: Iterable[WrongPeriod], confirmed_at: float) -> Periods:
+    """Return the periods that had not ended when an operator last confirmed the time."""
+    return merge_periods(each for each in periods if each.end > timestamp_tid(confirmed_at))
+
+
+def _shift(tid: bytes, seconds: int) -> bytes:
+    if abs(seconds) >= UNKNOWN_ERROR:
+        return Z64 if seconds < 0 else MAX_TID
+    if not seconds:
+        return tid
+    moved = tid_to_seconds(tid) + seconds
+    return Z64 if moved <= 0 else MAX_TID if moved >= tid_to_seconds(MAX_CLIENT_TID) else timestamp_tid(moved)
+
+
 def time_to_tid(
     requested: bytes,
     last: bytes,
     periods: Sequence[WrongPeriod],
     now: float,
     *,
-    find_next: Callable[[bytes], bytes] | None,
+    find_next: Callable[[bytes], bytes],
     accepts_now: bool = False,
 ) -> bytes:
     """Return the tid up to which transactions had been committed by a time. Do not call this for a given tid.
@@ -58,35 +113,50 @@ def time_to_tid(
         last: The tid of the latest transaction.
         periods: The recorded periods of the database.
         now: The current time, in Unix seconds.
-        find_next: Returns the first transaction after a tid below `last`. It exposes a period that has not ended
-            and that nobody has recorded. Packs and prunes pass None: they get an earlier tid instead of an error.
+        find_next: Returns the first transaction after a tid below `last`.
         accepts_now: The last few seconds mean the latest transaction, whatever its tid. Not for a backup.
 
     Raises:
-        AmbiguousTime: The time is in a period of wrong tids.
+        AmbiguousTime: The error of a period could change which transaction the time selects.
     """
     future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    period = next((each for each in merge_periods(periods) if each.start < requested <= each.end), None)
+    period = _find_doubt(requested, merge_periods(periods))
     # The local clock may be behind, so a time that seems to be in the future may still be in a period.
-    if requested > future and (period is None or find_next is None or _is_timestamp(requested, last, find_next)):
+    if requested > future and (period is None or _is_timestamp(requested, last, find_next)):
         return requested
-    if (
-        accepts_now
-        and (period or last > future)
-        and timestamp_tid(now - NOW_TOLERANCE_SECONDS) <= requested <= future
-    ):
+    if accepts_now and (period or last > future) and is_now(requested, now):
         return last
-    if find_next is None:
-        return requested if period is None else period.start
-    if period is None and last > future and find_next(requested) > future:
-        period = WrongPeriod(requested, last)
+    if requested < future < last and find_next(requested) > future and not (period and period.end >= last):
+        period = WrongPeriod(requested if period is None else period.start, last)  # nobody has recorded it yet
     if period is not None:
-        raise AmbiguousTime(
-            f"cannot tell which transactions were committed by {format_tid_time(requested)}: a leader's clock was "
-            f"wrong, and timestamps are unreliable {period}. Give a tid instead of a time; `raftstorage log` "
-            "lists the tids"
-        )
+        low = max(period.start, _shift(requested, -period.early))
+        high = min(period.end, _shift(requested, period.late), last)
+        if low < last and (first := find_next(low)) <= high:
+            raise AmbiguousTime(
+                f"cannot tell which transactions were committed by {format_tid_time(requested)}: a clock was "
+                f"wrong, and timestamps are unreliable {period}. Give a tid instead of a time: "
+                f"{previous_tid(first).hex()} excludes all transactions in doubt, and {high.hex()} includes "
+                "them. `raftstorage log` lists the tids between the two"
+            )
     return requested
+
+
+def _find_doubt(requested: bytes, periods: Periods) -> WrongPeriod | None:
+    """Return the periods at a time as one. A clock may be set in several steps, so adjacent errors count too."""
+    near = [each for each in periods if each.has_time(requested)]
+    for _ in range(MAX_CHAINED_PERIODS if near else 0):
+        doubt = _add_up(near)
+        near += [each for each in periods if each.has_size and each.touches(doubt) and each not in near]
+    return _add_up(near) if near else None
+
+
+def _add_up(periods: Sequence[WrongPeriod]) -> WrongPeriod:
+    starts, ends, early, late = zip(*periods, strict=True)
+    return WrongPeriod(min(starts), max(ends), min(sum(early), UNKNOWN_ERROR), min(sum(late), UNKNOWN_ERROR))
+
+
+def is_now(requested: bytes, now: float) -> bool:
+    return timestamp_tid(now - NOW_TOLERANCE_SECONDS) <= requested <= timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
 
 
 def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], bytes]) -> bool:
@@ -96,15 +166,28 @@ def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], by
 
 
 def merge_periods(periods: Iterable[WrongPeriod]) -> Periods:
-    """Return at most MAX_PERIODS periods that cover `periods`, in order and without overlaps."""
+    """Return at most MAX_PERIODS periods that cover `periods` and their errors, in order.
+
+    Periods that move a cutoff by a known size stay apart, so that each of them ends. Nodes apply this function to
+    their log: for periods of unknown size, its result must remain that of feature level 14.
+    """
     merged: list[WrongPeriod] = []
-    for start, end in sorted(periods):
-        if merged and start <= merged[-1].end:
-            merged[-1] = WrongPeriod(merged[-1].start, max(end, merged[-1].end))
+    for period in sorted(
+        periods, key=lambda each: (each.start, -int.from_bytes(each.end), -each.early, -each.late)
+    ):
+        for number, each in enumerate(merged):
+            is_covered = period.end <= each.end and period.early <= each.early and period.late <= each.late
+            if is_covered and period.has_size == each.has_size:
+                break
+            if period.start <= each.end and period[2:] == each[2:] and each.early in (0, UNKNOWN_ERROR):
+                merged[number] = each._replace(end=period.end)
+                break
         else:
-            merged.append(WrongPeriod(start, end))
-    if (extra := len(merged) - MAX_PERIODS) > 0:
-        merged[: extra + 1] = [WrongPeriod(merged[0].start, merged[extra].end)]
+            merged.append(period)
+    while len(merged) > MAX_PERIODS:
+        pairs = [_add_up(pair) for pair in pairwise(merged[: MAX_PERIODS // 2])]
+        number = pairs.index(min(pairs, key=lambda each: each.early + each.late))
+        merged[number : number + 2] = [pairs[number]]
     return tuple(merged)
 
 
@@ -113,13 +196,22 @@ def update_periods(known: Periods, current: Periods) -> Periods:
 
     A database narrows a period once its clock has shown which side of a step was wrong.
     """
-    kept = (old for old in known if not any(old.start <= new.end and new.start <= old.end for new in current))
+    kept = (old for old in known if not any(map(old.touches, current)))
     return merge_periods(each for each in (*kept, *current) if each.start < each.end)
 
 
-def decode_periods(message: pb.WrongPeriods) -> Periods:
-    return tuple(WrongPeriod(each.start, each.end) for each in message.periods)
+def decode_periods(message: pb.WrongPeriods, *, with_errors: bool = True) -> Periods:
+    return tuple(
+        WrongPeriod(each.start, each.end, each.error.early_seconds, each.error.late_seconds)
+        if with_errors and each.HasField("error")
+        else WrongPeriod(each.start, each.end)
+        for each in message.periods
+    )
 
 
 def encode_periods(periods: Iterable[WrongPeriod]) -> pb.WrongPeriods:
-    return pb.WrongPeriods(periods=[pb.WrongPeriod(start=start, end=end) for start, end in periods])
+    message = pb.WrongPeriods()
+    for start, end, early, late in periods:
+        error = pb.WrongPeriod.Error(early_seconds=early, late_seconds=late)
+        message.periods.add(start=start, end=end, error=None if early == late == UNKNOWN_ERROR else error)
+    return message

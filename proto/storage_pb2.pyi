@@ -99,7 +99,7 @@ class EventBatch(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ...) -> None: ...
 
 class Request(_message.Message):
-    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "discard_uploads", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "add_periods", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list", "ping")
+    __slots__ = ("id", "hello", "load_before", "load_serial", "history", "vote", "finish", "abort", "commit", "allocate_oids", "read_barrier", "read_transactions", "size", "part", "load_many", "current_records", "transaction_log", "pack", "pack_progress", "blob_chunk", "discard_uploads", "load_blob", "subscribe", "list_subscriptions", "stand", "leave", "keep_garbage", "set_filling", "add_periods", "confirm_time", "report_cutoff", "hold_writers", "tier", "reserve", "release", "check_blob_store", "report_loads", "get_warm_list", "ping")
     ID_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LOAD_BEFORE_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,8 @@ class Request(_message.Message):
     KEEP_GARBAGE_FIELD_NUMBER: _ClassVar[int]
     SET_FILLING_FIELD_NUMBER: _ClassVar[int]
     ADD_PERIODS_FIELD_NUMBER: _ClassVar[int]
+    CONFIRM_TIME_FIELD_NUMBER: _ClassVar[int]
+    REPORT_CUTOFF_FIELD_NUMBER: _ClassVar[int]
     HOLD_WRITERS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     RESERVE_FIELD_NUMBER: _ClassVar[int]
@@ -166,6 +168,8 @@ class Request(_message.Message):
     keep_garbage: KeepGarbage
     set_filling: SetFilling
     add_periods: WrongPeriods
+    confirm_time: ConfirmTime
+    report_cutoff: PackCutoff
     hold_writers: HoldWriters
     tier: Tier
     reserve: Reserve
@@ -174,7 +178,7 @@ class Request(_message.Message):
     report_loads: ReportLoads
     get_warm_list: GetWarmList
     ping: Ping
-    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., discard_uploads: _Optional[_Union[DiscardUploads, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., add_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., load_before: _Optional[_Union[LoadBefore, _Mapping]] = ..., load_serial: _Optional[_Union[LoadSerial, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., vote: _Optional[_Union[Vote, _Mapping]] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., allocate_oids: _Optional[_Union[AllocateOids, _Mapping]] = ..., read_barrier: _Optional[_Union[ReadBarrier, _Mapping]] = ..., read_transactions: _Optional[_Union[ReadTransactions, _Mapping]] = ..., size: _Optional[_Union[Size, _Mapping]] = ..., part: _Optional[_Union[Part, _Mapping]] = ..., load_many: _Optional[_Union[LoadMany, _Mapping]] = ..., current_records: _Optional[_Union[CurrentRecords, _Mapping]] = ..., transaction_log: _Optional[_Union[TransactionLog, _Mapping]] = ..., pack: _Optional[_Union[Pack, _Mapping]] = ..., pack_progress: _Optional[_Union[PackProgress, _Mapping]] = ..., blob_chunk: _Optional[_Union[BlobChunk, _Mapping]] = ..., discard_uploads: _Optional[_Union[DiscardUploads, _Mapping]] = ..., load_blob: _Optional[_Union[LoadBlob, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ..., list_subscriptions: _Optional[_Union[ListSubscriptions, _Mapping]] = ..., stand: _Optional[_Union[Stand, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., add_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., confirm_time: _Optional[_Union[ConfirmTime, _Mapping]] = ..., report_cutoff: _Optional[_Union[PackCutoff, _Mapping]] = ..., hold_writers: _Optional[_Union[HoldWriters, _Mapping]] = ..., tier: _Optional[_Union[Tier, _Mapping]] = ..., reserve: _Optional[_Union[Reserve, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., check_blob_store: _Optional[_Union[CheckBlobStore, _Mapping]] = ..., report_loads: _Optional[_Union[ReportLoads, _Mapping]] = ..., get_warm_list: _Optional[_Union[GetWarmList, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ...) -> None: ...
 
 class Event(_message.Message):
     __slots__ = ("id", "failure", "welcome", "invalidations", "leader", "record", "history", "vote", "committed", "aborted", "oids", "read_point", "transactions", "size", "records", "current", "heads", "pack", "blob_stored", "blob_data", "subscriptions", "standing", "left", "reserved", "writers_held", "tier", "warm_list", "ping")
@@ -788,7 +792,7 @@ class Size(_message.Message):
     def __init__(self) -> None: ...
 
 class SizeReply(_message.Message):
-    __slots__ = ("bytes", "objects", "packed", "keeps_garbage", "wrong_periods", "trusted_time", "expired_ids")
+    __slots__ = ("bytes", "objects", "packed", "keeps_garbage", "wrong_periods", "trusted_time", "expired_ids", "is_time_confirmed", "confirmed_at", "is_pack_delayed")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     OBJECTS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
@@ -796,6 +800,9 @@ class SizeReply(_message.Message):
     WRONG_PERIODS_FIELD_NUMBER: _ClassVar[int]
     TRUSTED_TIME_FIELD_NUMBER: _ClassVar[int]
     EXPIRED_IDS_FIELD_NUMBER: _ClassVar[int]
+    IS_TIME_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_AT_FIELD_NUMBER: _ClassVar[int]
+    IS_PACK_DELAYED_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     objects: int
     packed: bytes
@@ -803,7 +810,10 @@ class SizeReply(_message.Message):
     wrong_periods: WrongPeriods
     trusted_time: float
     expired_ids: bytes
-    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ..., wrong_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., trusted_time: _Optional[float] = ..., expired_ids: _Optional[bytes] = ...) -> None: ...
+    is_time_confirmed: bool
+    confirmed_at: float
+    is_pack_delayed: bool
+    def __init__(self, bytes: _Optional[int] = ..., objects: _Optional[int] = ..., packed: _Optional[bytes] = ..., keeps_garbage: _Optional[bool] = ..., wrong_periods: _Optional[_Union[WrongPeriods, _Mapping]] = ..., trusted_time: _Optional[float] = ..., expired_ids: _Optional[bytes] = ..., is_time_confirmed: _Optional[bool] = ..., confirmed_at: _Optional[float] = ..., is_pack_delayed: _Optional[bool] = ...) -> None: ...
 
 class WrongPeriods(_message.Message):
     __slots__ = ("periods",)
@@ -812,12 +822,75 @@ class WrongPeriods(_message.Message):
     def __init__(self, periods: _Optional[_Iterable[_Union[WrongPeriod, _Mapping]]] = ...) -> None: ...
 
 class WrongPeriod(_message.Message):
-    __slots__ = ("start", "end")
+    __slots__ = ("start", "end", "error")
+    class Error(_message.Message):
+        __slots__ = ("early_seconds", "late_seconds")
+        EARLY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        LATE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        early_seconds: int
+        late_seconds: int
+        def __init__(self, early_seconds: _Optional[int] = ..., late_seconds: _Optional[int] = ...) -> None: ...
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     start: bytes
     end: bytes
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
+    error: WrongPeriod.Error
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., error: _Optional[_Union[WrongPeriod.Error, _Mapping]] = ...) -> None: ...
+
+class ConfirmTime(_message.Message):
+    __slots__ = ("time",)
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    time: float
+    def __init__(self, time: _Optional[float] = ...) -> None: ...
+
+class Delay(_message.Message):
+    __slots__ = ("cause", "seconds")
+    class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[Delay.Cause]
+        TRUSTED_TIME: _ClassVar[Delay.Cause]
+        WRONG_PERIOD: _ClassVar[Delay.Cause]
+        FUTURE_TIDS: _ClassVar[Delay.Cause]
+        STORE_CLOCK: _ClassVar[Delay.Cause]
+        LOCAL_CLOCK: _ClassVar[Delay.Cause]
+        DELETION_REFUSED: _ClassVar[Delay.Cause]
+        DAMAGE: _ClassVar[Delay.Cause]
+        FAILURE: _ClassVar[Delay.Cause]
+        PROTECTED_POINT: _ClassVar[Delay.Cause]
+        UNFINISHED_COPY: _ClassVar[Delay.Cause]
+        SUBSCRIBER: _ClassVar[Delay.Cause]
+        NEEDS_ADOPTION: _ClassVar[Delay.Cause]
+        DIVERGED: _ClassVar[Delay.Cause]
+    NONE: Delay.Cause
+    TRUSTED_TIME: Delay.Cause
+    WRONG_PERIOD: Delay.Cause
+    FUTURE_TIDS: Delay.Cause
+    STORE_CLOCK: Delay.Cause
+    LOCAL_CLOCK: Delay.Cause
+    DELETION_REFUSED: Delay.Cause
+    DAMAGE: Delay.Cause
+    FAILURE: Delay.Cause
+    PROTECTED_POINT: Delay.Cause
+    UNFINISHED_COPY: Delay.Cause
+    SUBSCRIBER: Delay.Cause
+    NEEDS_ADOPTION: Delay.Cause
+    DIVERGED: Delay.Cause
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    cause: Delay.Cause
+    seconds: float
+    def __init__(self, cause: _Optional[_Union[Delay.Cause, str]] = ..., seconds: _Optional[float] = ...) -> None: ...
+
+class PackCutoff(_message.Message):
+    __slots__ = ("cause", "requested", "cutoff")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTED_FIELD_NUMBER: _ClassVar[int]
+    CUTOFF_FIELD_NUMBER: _ClassVar[int]
+    cause: Delay.Cause
+    requested: bytes
+    cutoff: bytes
+    def __init__(self, cause: _Optional[_Union[Delay.Cause, str]] = ..., requested: _Optional[bytes] = ..., cutoff: _Optional[bytes] = ...) -> None: ...
 
 class Pack(_message.Message):
     __slots__ = ("pack_id", "tid", "collect", "clock", "unless_marked", "is_gap")
@@ -892,20 +965,24 @@ class Awaited(_message.Message):
     def __init__(self, name: _Optional[str] = ..., until: _Optional[int] = ...) -> None: ...
 
 class Subscribe(_message.Message):
-    __slots__ = ("name", "tid", "trial", "ends", "missing", "interval")
+    __slots__ = ("name", "tid", "trial", "ends", "missing", "delay", "refusal", "interval")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     TRIAL_FIELD_NUMBER: _ClassVar[int]
     ENDS_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     INTERVAL_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     trial: Trial
     ends: bool
     missing: bool
+    delay: Delay
+    refusal: Delay.Cause
     interval: int
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., ends: _Optional[bool] = ..., missing: _Optional[bool] = ..., interval: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., ends: _Optional[bool] = ..., missing: _Optional[bool] = ..., delay: _Optional[_Union[Delay, _Mapping]] = ..., refusal: _Optional[_Union[Delay.Cause, str]] = ..., interval: _Optional[int] = ...) -> None: ...
 
 class Trial(_message.Message):
     __slots__ = ("seconds", "problem")
@@ -930,7 +1007,7 @@ class Subscriptions(_message.Message):
     def __init__(self, subscriptions: _Optional[_Iterable[_Union[Subscription, _Mapping]]] = ..., clock: _Optional[int] = ..., standing: _Optional[_Union[Standing, _Mapping]] = ...) -> None: ...
 
 class Subscription(_message.Message):
-    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing", "owner", "interval")
+    __slots__ = ("name", "tid", "time", "moved", "tried", "trial", "missed", "complete", "missing", "owner", "interval", "delay", "refusal")
     NAME_FIELD_NUMBER: _ClassVar[int]
     TID_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
@@ -942,6 +1019,8 @@ class Subscription(_message.Message):
     MISSING_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    DELAY_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     name: str
     tid: bytes
     time: int
@@ -953,7 +1032,9 @@ class Subscription(_message.Message):
     missing: bool
     owner: SubscriptionOwner
     interval: int
-    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ..., interval: _Optional[int] = ...) -> None: ...
+    delay: Delay
+    refusal: Delay.Cause
+    def __init__(self, name: _Optional[str] = ..., tid: _Optional[bytes] = ..., time: _Optional[int] = ..., moved: _Optional[int] = ..., tried: _Optional[int] = ..., trial: _Optional[_Union[Trial, _Mapping]] = ..., missed: _Optional[bytes] = ..., complete: _Optional[int] = ..., missing: _Optional[bool] = ..., owner: _Optional[_Union[SubscriptionOwner, _Mapping]] = ..., interval: _Optional[int] = ..., delay: _Optional[_Union[Delay, _Mapping]] = ..., refusal: _Optional[_Union[Delay.Cause, str]] = ...) -> None: ...
 
 class SubscriptionOwner(_message.Message):
     __slots__ = ("name", "scoped")
@@ -1744,7 +1825,7 @@ class CommitCommand(_message.Message):
     def __init__(self, transaction_id: _Optional[bytes] = ..., tid: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., fragments: _Optional[int] = ...) -> None: ...
 
 class PeriodsCommand(_message.Message):
-    __slots__ = ("ended", "current", "step")
+    __slots__ = ("ended", "current", "step", "confirmed_at", "pack_delay")
     class Current(_message.Message):
         __slots__ = ("period", "tid")
         PERIOD_FIELD_NUMBER: _ClassVar[int]
@@ -1768,10 +1849,14 @@ class PeriodsCommand(_message.Message):
     ENDED_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMED_AT_FIELD_NUMBER: _ClassVar[int]
+    PACK_DELAY_FIELD_NUMBER: _ClassVar[int]
     ended: WrongPeriods
     current: PeriodsCommand.Current
     step: PeriodsCommand.Step
-    def __init__(self, ended: _Optional[_Union[WrongPeriods, _Mapping]] = ..., current: _Optional[_Union[PeriodsCommand.Current, _Mapping]] = ..., step: _Optional[_Union[PeriodsCommand.Step, _Mapping]] = ...) -> None: ...
+    confirmed_at: float
+    pack_delay: Delay
+    def __init__(self, ended: _Optional[_Union[WrongPeriods, _Mapping]] = ..., current: _Optional[_Union[PeriodsCommand.Current, _Mapping]] = ..., step: _Optional[_Union[PeriodsCommand.Step, _Mapping]] = ..., confirmed_at: _Optional[float] = ..., pack_delay: _Optional[_Union[Delay, _Mapping]] = ...) -> None: ...
 
 class JointCommand(_message.Message):
     __slots__ = ("participants",)

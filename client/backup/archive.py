@@ -16,7 +16,8 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TypeVar
 
-from raftstorage.proto.periods import AmbiguousTime, Periods, WrongPeriod, merge_periods, time_to_tid
+from raftstorage.client.backup.store_clock import list_store_periods
+from raftstorage.proto.periods import AmbiguousTime, Periods, merge_periods, time_to_tid
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -427,20 +428,8 @@ class Archive:
         return self._resolve(min(requested, last))
 
     def list_wrong_periods(self) -> Periods:
-        """Return the recorded periods, and those of the segments whose tids were ahead of the store's clock.
-
-        A database that was lost while its clock was ahead has recorded nothing. Nor has an older release.
-        """
-        recorded = self.manifest.wrong_periods
-        saved = {file.name: file.time for file in self.store.files(SEGMENTS)}
-        early = (
-            WrongPeriod(part.after, part.last)
-            for part in self.manifest.parts
-            if part.name in saved
-            and part.last > timestamp_tid(saved[part.name] + MAX_CLOCK_SKEW_SECONDS)
-            and not any(start < part.last <= end for start, end in recorded)
-        )
-        return merge_periods((*recorded, *early))
+        """Return the periods that the database has recorded, and those that the store's timestamps show."""
+        return merge_periods((*self.manifest.wrong_periods, *list_store_periods(self.store, self.manifest)))
 
     def resolve_time(self, requested: bytes) -> bytes:
         """Apply `time_to_tid` to the backup. Raises NoSuchMoment if the time is in a period of wrong tids."""

@@ -16,7 +16,13 @@ from typing import NamedTuple
 
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import BACKUP_STATUS_LEVEL, GAPS_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import (
+    BACKUP_STATUS_LEVEL,
+    CONFIRMED_TIME_LEVEL,
+    GAPS_LEVEL,
+    SITES_LEVEL,
+    SUBSCRIPTIONS_LEVEL,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
@@ -24,7 +30,7 @@ from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
 from . import gc_marker
 from .cluster import Cluster
 from .filling import read_fill_state
-from .times import resolve_pack_time
+from .times import read_clock_evidence, report_cutoff, resolve_pack_time
 
 #: The interval between polls of a running pack is POLL_FRACTION of the time elapsed so far, within these bounds.
 MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.01, 1.0
@@ -84,7 +90,11 @@ def pack(
     """
     now = time.time() if now is None else now
     last = cluster.read_point()
-    if last == Z64 or (tid := resolve_pack_time(cluster, tid, last, now)) == Z64:
+    evidence = read_clock_evidence(cluster)
+    resolved = resolve_pack_time(evidence, tid, last, now)
+    if resolved.cause or evidence.is_pack_delayed:
+        report_cutoff(cluster, resolved)
+    if (tid := resolved.cutoff) == Z64:
         return pb.PackState(phase=DONE)  # the database is empty, or no transaction is known to be old enough
     is_marked = gc_marker.is_or_was_marked(cluster)
     if is_marked and read_fill_state(cluster).is_filling:
@@ -153,6 +163,7 @@ class Subscription(NamedTuple):
         problem: Why the last test restore failed, or "" if it succeeded.
         missing: Whether a backup run did not find the backup at its location.
         interval: The seconds between the subscriber's runs, or 0 if they are unknown.
+        delay: The cause and the seconds of the `Delay` of a backup's prunes.
     """
 
     name: str
@@ -163,6 +174,7 @@ class Subscription(NamedTuple):
     problem: str
     missing: bool = False
     interval: float = 0.0
+    delay: tuple[int, float] = (0, 0.0)
 
 
 class SubscriptionRefused(ClusterError):
@@ -194,6 +206,18 @@ def report_missing(cluster: Cluster, name: str) -> None:
     """
     if cluster.limits.level >= BACKUP_STATUS_LEVEL:
         _send_subscribe(cluster, pb.Subscribe(name=name, missing=True))
+
+
+def report_delay(cluster: Cluster, name: str, delay: pb.Delay) -> None:
+    """Record what holds back the prunes of backup `name`. Does nothing if some member is too old."""
+    if cluster.limits.level >= CONFIRMED_TIME_LEVEL:
+        _send_subscribe(cluster, pb.Subscribe(name=name, delay=delay))
+
+
+def report_refusal(cluster: Cluster, name: str, cause: pb.Delay.Cause) -> None:
+    """Record why backup `name` cannot be continued, until it next reports progress. See `report_delay`."""
+    if cluster.limits.level >= CONFIRMED_TIME_LEVEL:
+        _send_subscribe(cluster, pb.Subscribe(name=name, refusal=cause))
 
 
 def move_subscriptions(old_primary: Cluster, new_primary: Cluster | None) -> None:
@@ -231,6 +255,7 @@ def list_subscriptions(cluster: Cluster) -> list[Subscription]:
             each.trial.problem,
             each.missing,
             each.interval,
+            (each.delay.cause, each.delay.seconds),
         )
         for each in found.subscriptions.subscriptions
     ]

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftstorage.client.routing.retry import Call
-from raftstorage.proto import HISTORY_LEVEL, PERIODS_LEVEL
+from raftstorage.proto import CONFIRMED_TIME_LEVEL, HISTORY_LEVEL, PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.periods import Periods, decode_periods, encode_periods, merge_periods, time_to_tid
+from raftstorage.proto.delays import find_period_delay, format_warning
+from raftstorage.proto.periods import (
+    Periods,
+    decode_periods,
+    encode_periods,
+    find_cutoff,
+    is_now,
+    merge_periods,
+    time_to_tid,
+)
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -25,17 +34,27 @@ from .cluster import Cluster
 log = logging.getLogger(__name__)
 
 
-def read_clock_evidence(cluster: Cluster) -> tuple[Periods, float]:
-    """Return the database's periods of wrong tids, and the trusted time if that lags the node's clock, or else 0.
+class ClockEvidence(NamedTuple):
+    """What a database knows about its time. See `SizeReply` for the fields."""
 
-    This takes one small read, and needs no leader.
-    """
-    reply = cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size
-    return decode_periods(reply.wrong_periods), reply.trusted_time
+    periods: Periods = ()
+    trusted_time: float = 0.0
+    confirmed_at: float = 0.0
+    is_time_confirmed: bool = False
+    is_pack_delayed: bool = False
+
+
+def read_clock_evidence(cluster: Cluster) -> ClockEvidence:
+    """Return what the database knows about its time. This takes one small read, and needs no leader."""
+    size = cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size
+    periods = decode_periods(size.wrong_periods)
+    return ClockEvidence(
+        periods, size.trusted_time, size.confirmed_at, size.is_time_confirmed, size.is_pack_delayed
+    )
 
 
 def read_periods(cluster: Cluster) -> Periods:
-    return read_clock_evidence(cluster)[0]
+    return read_clock_evidence(cluster).periods
 
 
 def copy_periods(periods: Periods, target: Cluster, last: bytes) -> None:
@@ -70,18 +89,28 @@ def resolve_point(storage: Any, text: str, *, accepts_now: bool = True) -> bytes
     return point if is_tid(text) else resolve_time(storage, point, accepts_now=accepts_now)
 
 
-def resolve_pack_time(cluster: Cluster, requested: bytes, last: bytes, now: float) -> bytes:
-    """Return the tid to pack to. For a time in a period of wrong tids, that is the start of the period.
+def resolve_pack_time(evidence: ClockEvidence, requested: bytes, last: bytes, now: float) -> pb.PackCutoff:
+    """Return the tid to pack to, as `cutoff`: the requested time less its possible error. Warns if they differ.
 
     A past time may have been derived from a wrong clock, so its age counts back from the trusted time.
     """
-    periods, trusted = read_clock_evidence(cluster)
+    periods, trusted = evidence.periods, evidence.trusted_time
     age = now - tid_to_seconds(requested)
     if trusted and min(age, now - trusted) > MAX_CLOCK_SKEW_SECONDS:
-        log.warning(
-            "the pack keeps %.1f more days of history, because no majority has confirmed the node's clock since "
-            "it was down or jumped. If the clock is right, the trusted time catches up by one day per day",
-            (now - trusted) / 86_400,
-        )
+        log.warning("%s", format_warning("the pack", pb.Delay(cause=pb.Delay.TRUSTED_TIME, seconds=now - trusted)))
         requested = timestamp_tid(max(0.0, trusted - age))
-    return min(last, time_to_tid(requested, last, periods, now, find_next=None, accepts_now=True))
+    future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
+    if is_now(requested, now) and (last > future or any(each.has_time(requested) for each in periods)):
+        cutoff = last
+    else:
+        cutoff = requested if requested > future else find_cutoff(requested, periods, evidence.confirmed_at)
+    delay = find_period_delay(requested, cutoff, last, now)
+    if delay.cause:
+        log.warning("%s", format_warning("the pack", delay))
+    return pb.PackCutoff(cause=delay.cause, requested=min(requested, future), cutoff=min(cutoff, last))
+
+
+def report_cutoff(cluster: Cluster, report: pb.PackCutoff) -> None:
+    """Tell the leader what holds back a pack, for `status`. Does nothing on older nodes."""
+    if cluster.limits.level >= CONFIRMED_TIME_LEVEL:
+        cluster.call_leader(Call("report_cutoff", report))

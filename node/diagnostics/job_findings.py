@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, IDLE_STATE, OFFLOAD, PACK
 
+from .delays import check_delays
 from .finding import Finding
 from .installation import Adviser
 from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply
@@ -22,6 +23,7 @@ def check_jobs(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield from _check_separate_pack(statuses)
     yield from _check_offloader(statuses)
     yield from _check_upkeep(statuses)
+    yield from check_delays(statuses)
 
 
 def _check_first_success(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:

@@ -9,7 +9,7 @@ from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
 
 from .databases import summarize_databases
 from .installation import Adviser
-from .status import NodeStatus, cluster_time, find_current_reply, list_replies
+from .status import NodeStatus, find_current_reply, list_replies
 
 #: A notice names at most this many databases.
 MAX_NAMED_DATABASES = 5
@@ -59,12 +59,6 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         subject = "this cluster" if has_no_backup else format_names(names)
         advice = adviser.choose("the node option backup, or run raftstorage backup", chart="the value backup.to")
         notices.append(f"there is no backup of {subject}. Set {advice}")
-    trusted = source.upkeep.state.trusted_time
-    if trusted and (days := (cluster_time(source) - trusted) // 86_400) > 0:
-        notices.append(
-            f"scheduled packs, prunes and sweeps count back from {days:,.0f} d before the clock, because no "
-            "majority has confirmed the time. If the clock is right, they catch up by one day per day"
-        )
     if PACK not in jobs and source.upkeep.unpacked:
         notices.append(
             f"no pack has removed the old history of {format_names(source.upkeep.unpacked)}. To free disk space, "

@@ -14,7 +14,12 @@ from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.types import Z64, ApplyResult
-from raftstorage.proto import BACKUP_STATUS_LEVEL, PACK_MERGE_LEVEL, SUBSCRIBER_INTERVAL_LEVEL
+from raftstorage.proto import (
+    BACKUP_STATUS_LEVEL,
+    CONFIRMED_TIME_LEVEL,
+    PACK_MERGE_LEVEL,
+    SUBSCRIBER_INTERVAL_LEVEL,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 
@@ -84,13 +89,20 @@ class Subscriptions:
                     subscription.missed = b""
                 subscription.complete = self._complete_until(request.tid, existing, stamp)
                 subscription.tid, subscription.time = request.tid, stamp
-                subscription.missing = False
+                subscription.missing, subscription.refusal = False, pb.Delay.NONE
                 if self._state.supports_level(SUBSCRIBER_INTERVAL_LEVEL):
                     subscription.interval = request.interval
             case "missing" if self._state.supports_level(BACKUP_STATUS_LEVEL):
                 if existing is None:
                     return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")
                 subscription.missing = request.missing
+            case "delay" | "refusal" if self._state.supports_level(CONFIRMED_TIME_LEVEL):
+                if existing is None:
+                    return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")
+                if request.HasField("delay"):
+                    subscription.delay.CopyFrom(pb.Delay(cause=request.delay.cause, seconds=request.delay.seconds))
+                else:
+                    subscription.refusal = request.refusal
             case "trial":
                 if existing is None:
                     return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")

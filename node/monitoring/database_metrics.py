@@ -15,8 +15,8 @@ from prometheus_client import Metric
 from prometheus_client.registry import Collector
 from raftstorage.node.diagnostics.backups import find_deadline
 from raftstorage.node.diagnostics.refusals import find_refusal
-from raftstorage.proto.admin_pb2 import DatabaseStatus, Followed
-from raftstorage.proto.storage_pb2 import PackState, Subscription
+from raftstorage.proto.admin_pb2 import DatabaseStatus, Followed, HeldJob
+from raftstorage.proto.storage_pb2 import Delay, PackState, Subscription
 
 _PACK_PHASES = ("marking", "collecting", "removing", "done")
 #: The help text of each metric, by its name without "raftstorage_".
@@ -29,6 +29,7 @@ _HELP = {
     "database_commits": "Transactions of the database applied by this node",
     "database_lacks_backup": "1 if the database has data but no backup, unless the node has --without-backup",
     "database_refuses_commits": "Present, as 1, while the database refuses commits: fenced, restore or quota",
+    "database_job_held_seconds": "Present while a job is held back: how far it is behind its settings, or 0",
     "pack_running": "1 while the latest pack is running on this node",
     "pack_done": "Work completed in the current phase of the latest pack",
     "pack_size": "Total work in the current phase of the latest pack, or 0 if unknown",
@@ -78,6 +79,7 @@ class DatabaseSample(NamedTuple):
     offloaded_bytes: int = 0
     lacks_backup: bool = False
     holds_writers: bool = False
+    held_jobs: Sequence[HeldJob] = ()
 
 
 class DatabaseCollector(Collector):
@@ -119,6 +121,13 @@ def _usage(database: DatabaseSample) -> Iterator[_Series]:
     )
     if reason := find_refusal(status):
         yield "database_refuses_commits", 1, {"reason": reason}
+    for held in database.held_jobs:
+        cause = Delay.Cause.Name(held.cause).lower() if held.cause in Delay.Cause.values() else str(held.cause)
+        yield (
+            "database_job_held_seconds",
+            held.seconds,
+            {"task": held.job, "cause": cause, "copy": held.subscriber},
+        )
 
 
 def _maintenance(database: DatabaseSample) -> Iterator[_Series]:

@@ -59,9 +59,7 @@ def _reads(find: Find) -> Callable[[Components], Handler]:
 
 
 def _size(node: Components) -> Handler:
-    return node.reads.handler(
-        lambda engine, size: find.database_size(engine, size, node.clock_report().trusted_time)
-    )
+    return node.reads.handler(lambda engine, size: find.database_size(engine, size, node.clock_report()))
 
 
 def _blob_chunk(node: Components) -> Handler:
@@ -134,6 +132,10 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
         lambda node: node.subscriptions.set_filling, validation.check_set_filling, not_leader
     ),
     "add_periods": RequestType(lambda node: node.subscriptions.add_periods, validation.check_periods, not_leader),
+    "confirm_time": RequestType(lambda node: node.subscriptions.confirm_time, no_leader=not_leader),
+    "report_cutoff": RequestType(
+        lambda node: node.subscriptions.report_cutoff, validation.check_cutoff, not_leader
+    ),
     "subscribe": RequestType(lambda node: node.subscriptions.subscribe, validation.check_subscribe, not_leader),
     "list_subscriptions": RequestType(lambda node: node.subscriptions.list, no_leader=not_leader),
     "stand": RequestType(lambda node: node.subscriptions.set_site_role, validation.check_stand, not_leader),

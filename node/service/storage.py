@@ -34,6 +34,7 @@ from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.node.replica.budgets import Share
 from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.rpc.server import WRITE_TIMEOUT_SECONDS, ServerCall
 from raftstorage.node.service.batches import Batch
 from raftstorage.node.service.clients import ClientInspector, record_client_info
@@ -61,6 +62,7 @@ from raftstorage.node.service.shared import TICK_SECONDS, SharedResources
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.node.service.validation import SessionLimits, batch_size_limit, check_hello, invalid
 from raftstorage.node.service.writes.admission import AdmissionControl
+from raftstorage.node.service.writes.delays import find_held_jobs
 from raftstorage.node.service.writes.fields import clean_fields
 from raftstorage.node.service.writes.handlers import (
     MAX_DEFERRED_BYTES,
@@ -77,6 +79,7 @@ from raftstorage.node.transactions.reservations import ReservationPolicy
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import INTERLEAVED_LEVEL, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.admin_pb2 import HeldJob
 from raftstorage.proto.auth import allowed_requests, has_role
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name
 from raftstorage.proto.versions import negotiate_version, supported_range
@@ -235,6 +238,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             driver, level, clock, self._engine_errors_are_fatal, self._activity_count, work_clock,
             pack_wait_seconds, scarce, self._is_gil_contended, slices=self.shared.pack_slices,
         )  # fmt: skip
+        self._clock, self._clock_report = clock, clock_report
         self._periods = PeriodRecorder(driver, level, clock, clock_report)
         subscriptions = SubscriptionHandlers(driver, self._admission, level, clock)
         tier = TierHandlers(driver, self._reads, self.shared.tier_reader, level, clock, scarce, full_peers)
@@ -317,6 +321,11 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def holds_writers(self) -> bool:
         return self._coordinator.write_hold.owner is not None
 
+    def list_held_jobs(self, caller: Caller) -> list[HeldJob]:
+        """Return the jobs that are held back. The default database reports the cluster's trusted time."""
+        trusted = 0.0 if self.number else self._clock_report().trusted_time
+        return list(find_held_jobs(self._engine, self.pack_state(), trusted and self._clock() - trusted, caller))
+
     def sample(self) -> DatabaseSample:
         """Return the database's metrics. Called in the HTTP thread."""
         engine, size = self._engine, (math.nan, math.nan)
@@ -336,6 +345,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             subscriptions=subscriptions,
             followed=site,
             holds_writers=self.holds_writers,
+            held_jobs=self.list_held_jobs(Caller()),
             lacks_backup=not self.limits.without_backup and lacks_backup(subscriptions, engine.last_tid, site),
         )
 

@@ -27,7 +27,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
-from raftstorage.proto.periods import MAX_PERIODS
+from raftstorage.proto.periods import MAX_PERIODS, UNKNOWN_ERROR
 from raftstorage.proto.tids import MAX_CLIENT_TID
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
@@ -222,7 +222,15 @@ def check_subscribe(request: pb.Subscribe) -> pb.Failure | None:
         return invalid(f"a subscription's name must have 1 to {MAX_NAME_LENGTH} printable characters")
     if not 0 <= request.trial.seconds <= MAX_TIME_MS / 1000:
         return invalid(f"a test restore cannot have taken {request.trial.seconds} seconds")
+    if not 0 <= request.delay.seconds <= MAX_TIME_MS / 1000:
+        return invalid(f"a prune cannot be {request.delay.seconds} seconds behind")
     return _check_eight_bytes("tid", request.tid) if request.HasField("tid") else None
+
+
+def check_cutoff(request: pb.PackCutoff) -> pb.Failure | None:
+    if not all(len(tid) == 8 and tid <= MAX_CLIENT_TID for tid in (request.requested, request.cutoff)):
+        return invalid("a pack's cutoff must have two tids of 8 bytes, up to the year 3000")
+    return None
 
 
 def check_stand(request: pb.Stand) -> pb.Failure | None:
@@ -247,6 +255,8 @@ def check_periods(request: pb.WrongPeriods) -> pb.Failure | None:
         return invalid(f"a database has at most {MAX_PERIODS + 1} periods of wrong tids")
     if not all(len(each.start) == len(each.end) == 8 and each.start <= each.end for each in request.periods):
         return invalid("a period must have two tids of 8 bytes, in ascending order")
+    if any(max(each.error.early_seconds, each.error.late_seconds) > UNKNOWN_ERROR for each in request.periods):
+        return invalid(f"a period's error must be at most {UNKNOWN_ERROR} seconds")
     return None
 
 

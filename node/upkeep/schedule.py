@@ -33,6 +33,10 @@ RETRY_SECONDS = (60, 600, 3600)
 #: A recorded time that is further in the future came from a wrong clock.
 MAX_CLOCK_SKEW_SECONDS = 600
 
+#: A trusted time that lags by less than this catches up at SMALL_LAG_RATE seconds per second, so that a machine
+#: that runs a few hours a day keeps up. A clock that is further ahead gets only MAX_TIME_RATE.
+MAX_SMALL_LAG_SECONDS, SMALL_LAG_RATE = 5 * DAY_SECONDS, 8.0
+
 RUNNING = "running"
 
 
@@ -90,6 +94,7 @@ class Observation:
         separate: The jobs that an operator runs separately, each with the time of its last success or 0.
         is_read_only: The cluster is a secondary or fenced site.
         is_time_confirmed: A majority of the voters has recently confirmed `now`.
+        confirmed_at: When an operator last confirmed the time, or 0.
         monotonic: The leader's monotonic clock, in seconds.
     """
 
@@ -100,6 +105,7 @@ class Observation:
     is_read_only: bool = False
     is_time_confirmed: bool = False
     monotonic: float = 0.0
+    confirmed_at: float = 0.0
 
 
 def restart_delay(exits: int) -> float:
@@ -191,7 +197,8 @@ class Schedule:
         if seen.is_time_confirmed or not self.trusted_time:
             self.trusted_time = seen.now
         elif seen.now > self.trusted_time:
-            self.trusted_time = min(seen.now, self.trusted_time + MAX_TIME_RATE * elapsed)
+            rate = SMALL_LAG_RATE if seen.now - self.trusted_time < MAX_SMALL_LAG_SECONDS else MAX_TIME_RATE
+            self.trusted_time = min(seen.now, max(seen.confirmed_at, self.trusted_time + rate * elapsed))
 
     def _update_jobs(self, seen: Observation) -> None:
         """Keep a record of each job that any member has, so that it becomes overdue under any leader."""

@@ -27,7 +27,7 @@ from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.admin_pb2 import StatusRequest, UpkeepSettings, UpkeepState, UpkeepStatus
-from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, PASS_REPORT
+from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, MAX_TIME_RATE, OFFLOAD, PASS_REPORT
 from raftstorage.proto.storage_pb2 import CatalogCommand, Command
 from raftstorage.proto.tids import tid_to_seconds
 
@@ -39,6 +39,8 @@ TICK_SECONDS = 0.5
 SAVE_INTERVAL_SECONDS = 60.0
 #: The trusted time alone is written to the log only when it has advanced by about this much.
 TRUSTED_TIME_SAVE_SECONDS = 3600
+#: The offloader is restarted if its time is this far behind the trusted time.
+MAX_OFFLOADER_LAG_SECONDS = 6 * 3600
 #: The pause after an unexpected error in the supervisor itself.
 ERROR_PAUSE_SECONDS = 15.0
 POLL_INTERVAL_SECONDS = 5.0
@@ -78,12 +80,14 @@ class Supervisor:
         self._term: _Term | None = None
         self._follow_error = ""
         self._follow_exits = 0
+        self._offloader_lead = 0.0
         self._follow_restart_at = 0.0
         clock.read_trusted_time = self._read_trusted_time
 
     def _read_trusted_time(self) -> float:
         term = self._term
-        return self.read_state().trusted_time if term is None else term.schedule.trusted_time
+        trusted = self.read_state().trusted_time if term is None else term.schedule.trusted_time
+        return trusted and max(trusted, self._driver.databases.default.state.periods.confirmed_at)
 
     def read_state(self) -> UpkeepState:
         """Return the state that is recorded in the log. Thread-safe."""
@@ -180,9 +184,16 @@ class Supervisor:
             is_read_only=is_read_only_site(databases, follows=bool(self._options.follow)),
             is_time_confirmed=self._clock.report().is_confirmed,
             monotonic=time.monotonic(),
+            confirmed_at=databases.default.state.periods.confirmed_at,
         )
         wanted = term.schedule.plan(seen)
-        self._cancel_all_except(wanted)
+        # A job extrapolates the trusted time that it started with. After a suspend or a confirmation, that would
+        # hold back the offloader's sweeps for as long as it runs, so it starts again.
+        lead = term.schedule.trusted_time - MAX_TIME_RATE * seen.monotonic
+        if OFFLOAD not in processes:
+            self._offloader_lead = lead
+        is_outdated = lead - self._offloader_lead > MAX_OFFLOADER_LAG_SECONDS
+        self._cancel_all_except(wanted - {OFFLOAD} if is_outdated else wanted)
         for name in sorted(wanted):
             self._ensure_running(name, term.schedule.trusted_time)
 

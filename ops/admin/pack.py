@@ -11,6 +11,7 @@ from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster, admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.times import report_cutoff
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import open_cluster
@@ -60,21 +61,28 @@ def require_past(cluster: Cluster, tid: bytes) -> None:
         raise ValueError(f"{format_tid_time(tid)} is in the future: give a time that is not later than now")
 
 
-def find_skip_reason(addresses: str, timeout: float) -> str:
-    """Return why a scheduled pack must skip the database, or "" if it may pack it."""
-    with open_cluster(addresses, "pack", timeout) as cluster:
+def find_skip_reason(addresses: str, tid: bytes, timeout: float, *, reports: bool) -> str:
+    """Return why a scheduled pack to `tid` must skip the database, or "" if it may pack it.
+
+    With `reports`, the leader learns of a skip that holds the pack back, so that `status` can show it.
+    """
+    with open_cluster(addresses, "pack", timeout, read_only=not reports) as cluster:
         _, role = admin.get_clock_and_site_role(cluster)
         if role.following or role.stopped:
             return "only the primary site packs this database"
         position, filled_to = read_fill_state(cluster)
-    if filled_to:
-        return "the database is being filled by an import or restore"
-    # A later import can refer to objects that are garbage now. An empty database may be about to get a copy.
-    if position.last_tid == Z64:
-        return "the database is empty"
-    if position.epochs and position.epochs[-1].is_restored:
-        return "the database has had no commit since an import or restore, which may be continued"
-    return ""
+        # A later import can refer to objects that are garbage now. An empty database may be about to get a copy.
+        if filled_to:
+            reason = "the database is being filled by an import or restore"
+        elif position.last_tid == Z64:
+            return "the database is empty"
+        elif position.epochs and position.epochs[-1].is_restored:
+            reason = "the database has had no commit since an import or restore, which may be continued"
+        else:
+            return ""
+        if reports:
+            report_cutoff(cluster, pb.PackCutoff(cause=pb.Delay.UNFINISHED_COPY, requested=tid, cutoff=Z64))
+        return reason
 
 
 def list_collectable(addresses: str, chosen: Collection[str], timeout: float) -> set[str]:

@@ -13,7 +13,7 @@ from typing import Any
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import gc_marker
 from raftstorage.client.cluster.admin import list_subscriptions
-from raftstorage.client.cluster.times import resolve_pack_time
+from raftstorage.client.cluster.times import read_clock_evidence, resolve_pack_time
 from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import printable
@@ -73,8 +73,13 @@ class PackPreview:
             yield self.problem
 
 
-def preview_pack(addresses: str, tid: bytes, collect: bool | None, timeout: float) -> PackPreview:
-    """Read every transaction, and return what `ops.admin.pack.pack` would remove with the same arguments."""
+def preview_pack(
+    addresses: str, tid: bytes, collect: bool | None, timeout: float, *, is_confirmed: bool = False
+) -> PackPreview:
+    """Read every transaction, and return what `ops.admin.pack.pack` would remove with the same arguments.
+
+    `is_confirmed` assumes that an operator has just confirmed the time.
+    """
     opener = partial(
         ClientStorage, read_only=True, consistency="linearizable", wait_timeout=timeout, warm_start=False
     )
@@ -82,7 +87,10 @@ def preview_pack(addresses: str, tid: bytes, collect: bool | None, timeout: floa
         storage.sync()
         cluster, last = storage.cluster, storage.lastTransaction()
         require_past(cluster, tid)
-        tid = resolve_pack_time(cluster, tid, last, time.time())
+        evidence, now = read_clock_evidence(cluster), time.time()
+        if is_confirmed:
+            evidence = evidence._replace(trusted_time=0.0, confirmed_at=now)
+        tid = resolve_pack_time(evidence, tid, last, now).cutoff
         preview = PackPreview(collect=not gc_marker.is_or_was_marked(cluster) if collect is None else collect)
         if tid < storage.lastPack():
             return preview

@@ -266,10 +266,13 @@ class BackupSet(SetIndex):
         archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after, keep_from)
         prune(archive, keep, now, after_run=after_run, keep_from=keep_from, on_progress=on_progress)
 
-    def preview(self, cut: Cut, entry: CutEntry, keep: Retention, keep_from: bytes = MAX_TID) -> Preview:
+    def preview(
+        self, cut: Cut, entry: CutEntry, keep: Retention, keep_from: bytes = MAX_TID, *, is_confirmed: bool = False
+    ) -> Preview:
         """Work out what `prune` would do, without changing the backup."""
         keep_from = min(entry.last, cut.split_after, keep_from)
-        return preview(self.archive(entry.id), keep, min(time.time(), cut.time), keep_from=keep_from)
+        now = time.time() if is_confirmed else min(time.time(), cut.time)
+        return preview(self.archive(entry.id), keep, now, keep_from=keep_from, is_confirmed=is_confirmed)
 
 
 def protect_intact_points(last_intact_points: Iterable[bytes]) -> bytes:

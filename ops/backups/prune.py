@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from math import inf
 from typing import NamedTuple
 
 from raftstorage.client.backup.archive import Archive
@@ -19,9 +20,11 @@ from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, Step, plan_prune
 from raftstorage.ops.supervision import limit_time, report_error, report_progress
-from raftstorage.proto.periods import time_to_tid
+from raftstorage.proto.delays import MAX_DELAY_SECONDS, find_period_delay, format_warning
+from raftstorage.proto.periods import Periods, find_cutoff, list_unconfirmed
 from raftstorage.proto.settings.retention import Retention as Retention
 from raftstorage.proto.settings.retention import parse_retention as parse_retention
+from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     MAX_TID,
@@ -39,6 +42,9 @@ log = logging.getLogger(__name__)
 LARGE_BACKUP_BYTES = 256 << 20
 #: Less than a day, so that a nightly run always prunes.
 MIN_PRUNE_INTERVAL_SECONDS = 20 * 3600.0
+#: A prune warns if it is held back by at least this much.
+MIN_WARNED_DELAY_SECONDS = 3600.0
+WEEK_SECONDS = 7 * 86400
 
 
 def period_end_times(keep: Retention, now: datetime) -> Iterator[datetime]:
@@ -71,12 +77,21 @@ class Preview(NamedTuple):
     deleted: Sequence[File]
 
 
-def preview(archive: Archive, keep: Retention, now: float | None = None, *, keep_from: bytes = MAX_TID) -> Preview:
-    """Work out what `prune` would do, without changing the backup."""
+def preview(
+    archive: Archive,
+    keep: Retention,
+    now: float | None = None,
+    *,
+    keep_from: bytes = MAX_TID,
+    is_confirmed: bool = False,
+) -> Preview:
+    """Work out what `prune` would do, without changing the backup.
+
+    `is_confirmed` assumes that an operator has just confirmed the time.
+    """
     clock = time.time()
     deleted = list(find_obsolete_files(archive, clock, with_blobs=True))
-    reference_time = _find_reference_time(archive, clock if now is None else now)
-    plan = _plan(archive, keep, reference_time, keep_from)
+    plan, reference_time, _ = _plan(archive, keep, clock if now is None else now, keep_from, clock * is_confirmed)
     before = kept = [(first, last) for first, last, _ in archive.spans()]
     if plan.steps:
         cutoff = plan.steps[-1].point
@@ -129,6 +144,7 @@ def prune(
     """
     archive.refresh()
     manifest, clock = archive.manifest, time.time()
+    now = clock if now is None else now
     if after_run:
         clock = manifest.limit_clock(clock)
         is_large = sum(part.size for part in manifest.parts) > LARGE_BACKUP_BYTES
@@ -142,9 +158,10 @@ def prune(
     except BackupError as error:
         _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}")
     manifest = archive.manifest
-    plan = _plan(archive, keep, _find_reference_time(archive, clock if now is None else now), keep_from)
+    plan, _, delay = _plan(archive, keep, now, keep_from)
     dropped = [part for part in manifest.parts if part not in plan.kept]
     if not dropped and not plan.rewritten:
+        _record_delay(archive, delay)
         return
 
     new: list[SegmentInfo] = []
@@ -177,6 +194,7 @@ def prune(
         if _is_out_of_space(error):
             raise _prune_failed(archive, error, plan) from error
         raise
+    _record_delay(archive, delay)
 
 
 def _report_incomplete(problem: str) -> None:
@@ -185,27 +203,92 @@ def _report_incomplete(problem: str) -> None:
     report_error(problem)
 
 
-def _find_reference_time(archive: Archive, now: float) -> float:
-    """Return the time from which retention counts back: the earliest that any witness gives for the latest run."""
-    now = archive.manifest.limit_clock(limit_time(now))
-    saved = archive.store.stat(archive.manifest.file_name)
-    return now if saved is None else min(now, saved.time + MAX_CLOCK_SKEW_SECONDS)
+def _plan(
+    archive: Archive, keep: Retention, now: float, keep_from: bytes, confirmed_at: float = 0.0
+) -> tuple[Plan, float, Delay]:
+    """Return a prune's plan, the time from which it counts back, and what holds it back. Warns of the last.
+
+    `confirmed_at` assumes that an operator has confirmed that time, and that a backup run has followed.
+    """
+    manifest = archive.manifest
+    if confirmed_at:
+        manifest = replace(manifest, confirmed_at=confirmed_at, database_time=confirmed_at, trusted_time=0.0)
+    latest = max(manifest.database_time, tid_to_seconds(manifest.last))
+    saved = archive.store.stat(manifest.file_name)
+    # Retention counts back from the earliest time that any witness gives for the latest run.
+    witnesses = {
+        Delay.NONE: latest,
+        Delay.LOCAL_CLOCK: now,
+        Delay.TRUSTED_TIME: min(limit_time(now), manifest.trusted_time or inf),
+        Delay.STORE_CLOCK: max(saved.time + MAX_CLOCK_SKEW_SECONDS, manifest.confirmed_at) if saved else inf,
+    }
+    cause = min(witnesses, key=witnesses.__getitem__)
+    reference = witnesses[cause]
+    periods = list_unconfirmed(manifest.wrong_periods, manifest.confirmed_at)
+    requested = timestamp_tid(reference - keep.days * 86400)
+    cutoff = find_cutoff(requested, periods, manifest.confirmed_at)
+    if not keep.days and reference >= latest:
+        cutoff = manifest.last  # a float cannot represent every tid
+    limit, wanted = (
+        min(cutoff, keep_from),
+        timestamp_tid((manifest.database_time or reference) - keep.days * 86400),
+    )
+    if limit < cutoff:
+        cause = Delay.PROTECTED_POINT
+    elif tid_to_seconds(requested) - tid_to_seconds(cutoff) > max(0.0, manifest.database_time - reference):
+        cause = find_period_delay(requested, cutoff, manifest.last, now).cause
+    delay = _measure_delay(archive, cause, limit, wanted)
+    if delay.cause:
+        log.warning("%s", format_warning(f"the prune of {archive.store.name}", delay))
+    return plan_prune(archive, limit, _list_period_ends(keep, reference, periods)), reference, delay
 
 
-def _plan(archive: Archive, keep: Retention, now: float, keep_from: bytes = MAX_TID) -> Plan:
-    manifest, periods = archive.manifest, archive.list_wrong_periods()
+def _list_period_ends(keep: Retention, now: float, periods: Periods) -> Iterator[bytes]:
+    """Yield the last tid of each week, month and year whose point in time must stay."""
     ends = set(period_end_times(keep, datetime.fromtimestamp(now, UTC)))
-    # The time in a period of wrong tids may not have passed, so the points that were due at its start stay too.
+    # The time in a period of wrong tids may not have passed, so the points that were due before it stay too.
     horizon = timestamp_tid(min(ends).timestamp() if ends else now)
-    for start in (max(0.0, tid_to_seconds(each.start)) for each in periods if each.end > horizon):
-        ends.update(period_end_times(keep, datetime.fromtimestamp(start, UTC)))
+    earlier = [each.start for each in periods if each.end > horizon and each.early >= WEEK_SECONDS]
+    for tid in (*earlier, find_cutoff(timestamp_tid(now), periods, 0.0)):
+        ends.update(period_end_times(keep, datetime.fromtimestamp(max(0.0, tid_to_seconds(tid)), UTC)))
     # Use the last tid of each period's final minute. The tid just before midnight would not do: tids count every
     # month as 31 days, so that tid can fall on a day that does not exist.
-    period_ends = (timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4 for end in ends)
-    limit = time_to_tid(timestamp_tid(now - keep.days * 86400), manifest.last, periods, now, find_next=None)
-    if not keep.days and now >= manifest.limit_clock(float("inf")):
-        limit = manifest.last  # a float cannot represent every tid
-    return plan_prune(archive, min(limit, keep_from), period_ends)
+    return (timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4 for end in ends)
+
+
+def _measure_delay(archive: Archive, cause: Delay.Cause, limit: bytes, wanted: bytes) -> Delay:
+    """Return for how long the oldest point that a prune to `limit` keeps, unlike one to `wanted`, has been due."""
+    last = archive.manifest.last
+    oldest = max(limit, max((low for low, _ in archive.manifest.ranges()), default=Z64))
+    if not cause or oldest >= last or tid_to_seconds(wanted) - tid_to_seconds(oldest) < MIN_WARNED_DELAY_SECONDS:
+        return Delay()
+    if cause != Delay.FUTURE_TIDS or oldest == Z64:  # a date in the future does not show a transaction's age
+        oldest = archive.next_transaction(oldest, last)
+    seconds = tid_to_seconds(wanted) - tid_to_seconds(oldest)
+    return Delay(cause=cause, seconds=seconds) if seconds >= MIN_WARNED_DELAY_SECONDS else Delay()
+
+
+def _record_delay(archive: Archive, delay: Delay) -> None:
+    """Store what holds back the prunes, so that the next backup run reports it to the cluster."""
+    # The cluster knows its own trusted time.
+    is_reported = delay.seconds > MAX_DELAY_SECONDS and delay.cause != Delay.TRUSTED_TIME
+    cause, seconds = (delay.cause, delay.seconds) if is_reported else (0, 0.0)
+
+    def change(old: Manifest) -> Manifest | None:
+        is_same = old.delay_cause == cause and abs(old.delay_seconds - seconds) < MIN_PRUNE_INTERVAL_SECONDS
+        return None if is_same else replace(old, delay_cause=cause, delay_seconds=seconds)
+
+    if change(archive.manifest):
+        with suppress(BackupError):  # a store that is full or read-only fails the backup runs too
+            archive.publish(change)
+
+
+def record_failed_prune(archive: Archive) -> None:
+    """Store that a backup run could not prune. The prune has been due since a day after the latest one."""
+    manifest = archive.manifest
+    first = min((tid_to_seconds(part.last) for part in manifest.parts), default=inf)
+    seconds = manifest.database_time - (manifest.pruned or first) - 86400
+    _record_delay(archive, Delay(cause=Delay.FAILURE, seconds=max(0.0, seconds)))
 
 
 def _write(archive: Archive, plan: Plan) -> Iterator[SegmentInfo]:

@@ -29,9 +29,10 @@ from raftstorage.ops.backups.job import (
     check_location,
     choose_backoff,
     is_due,
+    reporting_refusal,
     start_backup_job,
 )
-from raftstorage.ops.backups.prune import Retention
+from raftstorage.ops.backups.prune import Retention, record_failed_prune
 from raftstorage.ops.backups.source_site import SourceFenced, require_adopted, require_same_database
 from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.backups.writer import Progress, claim_location
@@ -191,7 +192,8 @@ class BackupSetJob(ExitStack):
                 root.require_usable_location()
                 claim_location(root, cluster)
             require_same_database(root, cluster)
-            require_adopted(root, cluster)
+            with reporting_refusal(root, cluster):
+                require_adopted(root, cluster)
         return clock, statuses
 
     def _require_no_missing_backup(self, statuses: Sequence[DatabaseStatus]) -> None:
@@ -363,6 +365,8 @@ class BackupSetJob(ExitStack):
                     database.next_prune = time.time() + PRUNE_INTERVAL_SECONDS
                 except _EXPECTED_ERRORS as error:
                     warnings.append(f"new transactions are saved, but {entry.name} was not pruned: {error}")
+                    with suppress(BackupError):
+                        record_failed_prune(self._backups.archive(entry.id))
                     if isinstance(error, DAMAGE_ERRORS):
                         database.error = database.damage = error
                         break  # the other databases wait until the extent of the damage is known

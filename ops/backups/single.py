@@ -90,11 +90,13 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
         "bytes": bytes_,
         "blobs": len(blobs),
         "moments": [{"from": first, "to": last, "all": every} for first, last, every in spans],
-        "wrong_periods": [{"from": format_tid_time(start), "to": format_tid_time(end)} for start, end in periods],
+        "wrong_periods": [
+            {"from": format_tid_time(each.start), "to": format_tid_time(each.end)} for each in periods
+        ],
         "problems": problems,
     }
     lines = [f"{first} to {last}: any point in time" if every else last for first, last, every in spans]
-    lines += [f"{period}: by tid only, because a leader's clock was wrong" for period in periods]
+    lines += [f"{period}: a clock was wrong, so some points can be restored by tid only" for period in periods]
     for problem in () if as_json else problems:
         echo(f"{problem}. Points in time that depend on it are not listed", err=True)
     files = f"segments: {len(manifest.parts)}, blobs: {len(blobs)}"

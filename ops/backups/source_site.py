@@ -24,6 +24,14 @@ class SourceFenced(BackupError):
     """Another site has replaced the source site as the primary."""
 
 
+class NeedsAdoption(BackupError):
+    """The cluster may be a test copy of the one that is backed up."""
+
+
+class Diverged(BackupError):
+    """The backup is not an earlier state of the database."""
+
+
 class SourceState(NamedTuple):
     """What a cluster reported at the start of a backup run. Times are by the database's clock."""
 
@@ -128,7 +136,7 @@ def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
 def require_adopted(archive: Archive, cluster: Cluster) -> None:
     """Raise BackupError if a recovered cluster would continue a backup without the operator's confirmation."""
     if needs_adoption(archive.manifest, cluster):
-        raise BackupError(
+        raise NeedsAdoption(
             f"cannot continue the backup in {archive.store.name}: this cluster was recovered or copied from the "
             "one that is backed up there, which may still be running. Back a test copy up to another location. "
             "If this cluster replaces the original, run `raftstorage backup adopt "
@@ -176,7 +184,7 @@ def check_ancestry(archive: Archive, cluster: Cluster, position: Position) -> Po
         reason = "the timelines have diverged, as after a forced failover or a rollback to an older copy"
     else:
         reason = "it is another database, or was rolled back to an older copy"
-    raise BackupError(
+    raise Diverged(
         f"{location} has {lost}, but the database does not: {reason}. "
         "Back the database up to an empty location; the existing backup is unchanged"
     )

@@ -18,7 +18,7 @@ from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, Seg
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Cluster, gc_marker
 from raftstorage.client.cluster.blobs import FileSink, download
-from raftstorage.client.cluster.times import read_clock_evidence
+from raftstorage.client.cluster.times import ClockEvidence, read_clock_evidence
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.source_site import (
@@ -31,9 +31,9 @@ from raftstorage.ops.backups.source_site import (
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
-from raftstorage.proto.periods import Periods, update_periods
+from raftstorage.proto.periods import update_periods
 from raftstorage.proto.stores.interface import Writer
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, next_tid, timestamp_tid
 from raftstorage.proto.util.files import start_writeback
 
 #: A segment is closed and published at this size, so that a later failure does not lose it.
@@ -94,7 +94,7 @@ def back_up(
     run = _Run(archive, cluster, source.last_tid)
     run.on_bytes, run.position = on_bytes, source.position
     run.keeps_garbage = _read_mark(archive.manifest, cluster)
-    run.wrong_periods, run.trusted_time = read_clock_evidence(cluster)
+    run.clock = read_clock_evidence(cluster)
     with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
         run.pool = pool
         while done.last < source.last_tid:
@@ -124,20 +124,18 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Ru
     """
     if old.last > source.last_tid or is_superseded(old, cluster):
         return None
-    new = _record_source(old, cluster, source.complete_at)
+    new = _record_clock(_record_source(old, cluster, source.complete_at), run.clock)
     new = replace(
         new,
         recorded=_next_position(old, source.position, old.last),
         keeps_garbage=old.keeps_garbage or run.keeps_garbage,
-        wrong_periods=update_periods(old.wrong_periods, run.wrong_periods),
-        trusted_time=run.trusted_time,
         is_filling=source.is_filling,
     )
     is_recent = (
         0 <= new.checked - old.checked <= IDLE_PUBLISH_INTERVAL_SECONDS and old.database_time == old.checked
     )
     is_same = (old.history, old.promoted, old.recorded) == (new.history, new.promoted, new.recorded)
-    has_same_marks = (old.keeps_garbage, old.wrong_periods) == (new.keeps_garbage, new.wrong_periods)
+    has_same_marks = len({(each.keeps_garbage, each.wrong_periods, each.confirmed_at) for each in (old, new)}) == 1
     return None if is_recent and is_same and has_same_marks and old.is_filling == new.is_filling else new
 
 
@@ -162,6 +160,11 @@ def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manif
         database_time=complete_at,
         refuses_copies=True,
     )
+
+
+def _record_clock(old: Manifest, clock: ClockEvidence) -> Manifest:
+    periods, confirmed_at = update_periods(old.wrong_periods, clock.periods), clock.confirmed_at
+    return replace(old, wrong_periods=periods, trusted_time=clock.trusted_time, confirmed_at=confirmed_at)
 
 
 def _last_pack_number(manifest: Manifest, cluster: Cluster) -> int:
@@ -262,8 +265,7 @@ class _Run:
         self._uploaded: set[bytes] = set()  # digests of the blobs stored for the current segment
         self.segments = 0
         self.keeps_garbage = False
-        self.wrong_periods: Periods = ()
-        self.trusted_time = 0.0
+        self.clock = ClockEvidence()
         self.pool: ThreadPoolExecutor
         self.on_bytes: Callable[[int], object] = lambda _: None
 
@@ -326,6 +328,8 @@ class _Run:
         begin = done.last
         part, more = self.write(begin)
         self._update_position(part)
+        future = timestamp_tid(source.complete_at + MAX_CLOCK_SKEW_SECONDS)
+        is_confirmed = self.clock.is_time_confirmed and part.last <= future
 
         def add(old: Manifest) -> Manifest | None:
             if old.last != begin or is_superseded(old, self._cluster):
@@ -333,14 +337,13 @@ class _Run:
             is_final = part.last == self._point
             complete_at = source.complete_at if is_final else min(old.checked, source.complete_at)
             return replace(
-                _record_source(old, self._cluster, complete_at),
+                _record_clock(_record_source(old, self._cluster, complete_at), self.clock),
                 parts=[*old.parts, part],
                 is_filling=source.is_filling or (old.is_filling and not is_final),
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
-                wrong_periods=update_periods(old.wrong_periods, self.wrong_periods),
-                trusted_time=self.trusted_time,
+                compared_until=part.last if is_confirmed and old.compared_until >= begin else old.compared_until,
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

@@ -240,8 +240,13 @@ def try_restore(location: str, addresses: str, wait_timeout: float) -> Outcome:
     return _run_on_members(backups, members, try_member, lambda: _check_latest_cut(BackupSet(backups.store)))
 
 
-def prune(backups: BackupSet, keep: Retention, *, dry_run: bool, as_json: bool) -> Outcome:
-    """Prune the databases of the latest cut to the same points in time. Dropped databases are left alone."""
+def prune(
+    backups: BackupSet, keep: Retention, *, dry_run: bool, as_json: bool, is_confirmed: bool = False
+) -> Outcome:
+    """Prune the databases of the latest cut to the same points in time. Dropped databases are left alone.
+
+    With `is_confirmed`, a dry run assumes that an operator has just confirmed the time.
+    """
     cut = backups.latest_cut()
     if cut is None:
         raise CommandError(f"cannot prune {backups.store.name}: no `backup --all` has completed there")
@@ -271,7 +276,8 @@ def prune(backups: BackupSet, keep: Retention, *, dry_run: bool, as_json: bool) 
                 "can, and `raftstorage backup verify` lists the rest"
             )
         if dry_run:
-            return single.describe_preview(backups.preview(cut, entries[member.id], keep, keep_from))
+            preview = backups.preview(cut, entries[member.id], keep, keep_from, is_confirmed=is_confirmed)
+            return single.describe_preview(preview)
         with track_count(f"pruning {member.name}", "segments") as update:
             backups.prune(cut, entries[member.id], keep, keep_from=keep_from, on_progress=update)
         return single.list_points(archive, as_json=as_json)

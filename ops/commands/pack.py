@@ -112,7 +112,7 @@ def pack(
         return Outcome(pack_module.as_json(state), "\n".join(lines), EXIT_NOT_COLLECTED if state.problem else 0)
 
     def pack_on_schedule(location: str) -> Outcome:
-        if reason := pack_module.find_skip_reason(location, timeout):
+        if reason := pack_module.find_skip_reason(location, tid, timeout, reports=not dry_run):
             return Outcome({"skipped": True}, f"skipped: {reason}")
         name = split_database(location)[1] or DEFAULT_DATABASE
         # A retry cannot help a pack that was unable to collect garbage, and `status` reports that problem.

@@ -8,6 +8,7 @@ leader's clock, so a jump of only one of these clocks cannot shorten it.
 
 from __future__ import annotations
 
+import logging
 import tempfile
 import time
 from collections.abc import Callable, Iterator
@@ -20,6 +21,8 @@ from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import Fenced
 from raftstorage.ops.tier.ownership import Owner, Ownership
 from raftstorage.ops.tier.transfer import COPY_BYTES
+from raftstorage.proto.delays import MAX_DELAY_SECONDS, format_warning
+from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.stores.interface import File, Missing, Refused, Store, StoreError
 from raftstorage.proto.tier import (
     BLOBS_PREFIX,
@@ -30,6 +33,8 @@ from raftstorage.proto.tier import (
     parse_number,
     sweep_key,
 )
+
+log = logging.getLogger(__name__)
 
 #: The ownership is checked again after this many deletions.
 DELETIONS_PER_CHECK = 100
@@ -162,7 +167,9 @@ class Sweep:
         made for an earlier owner are obsolete too.
         """
         store_time = time.time() if self._dry_run else self._epoch_began_at()
-        leader_time = limit_time(self._cluster.query().clock / 1000)
+        clock = self._cluster.query().clock / 1000
+        if (lag := clock - (leader_time := limit_time(clock))) > MAX_DELAY_SECONDS:
+            log.warning("%s", format_warning("the sweep", Delay(cause=Delay.TRUSTED_TIME, seconds=lag)))
         due, obsolete = None, []
         for file in reversed(list(self._store.files(SWEEPS_PREFIX))):
             epoch = parse_number(file.name, SWEEPS_PREFIX)

@@ -413,6 +413,18 @@ groups:
           summary: The {{ $labels.task }} job of {{ $labels.job }} keeps failing.
           runbook: docs/operations/alerts.md#raftstorageupkeepfails
 
+      - alert: RaftStorageJobHeldBack
+        # A store with a retention period refuses deletions by design.
+        expr: >-
+          max by (namespace, job, database, task, cause) (
+            raftstorage_database_job_held_seconds{cause!="deletion_refused"}
+          )
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The job {{ $labels.task }} of {{ $labels.job }}/{{ $labels.database }} is held back: {{ $labels.cause }}."
+          runbook: docs/operations/alerts.md#raftstoragejobheldback
+
       - alert: RaftStorageUpkeepOptionsDiffer
         expr: max by (namespace, job) (raftstorage_upkeep_settings_differ) > 0
         for: 1h

@@ -111,6 +111,7 @@ class CatalogAdmin:
             followed=site_status(engine),
             filled_to=engine.filled_tid,
             holds_writers=service is not None and service.holds_writers,
+            held_jobs=() if service is None else service.list_held_jobs(caller),
         )
 
     def list_databases(self, caller: Caller) -> pb.DatabasesReply:

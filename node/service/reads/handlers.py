@@ -14,6 +14,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.periods import list_periods
 from raftstorage.node.engine.reader import MAX_ID
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, ScanPosition, append_page
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import OID_PATTERN
@@ -121,7 +122,7 @@ def _large_data(
     return pb.Record(data=b"".join(parts), serial=serial, piece=first, next_piece=next_piece)
 
 
-def database_size(engine: Engine, request: pb.Size, trusted_time: float = 0.0) -> pb.Event:
+def database_size(engine: Engine, request: pb.Size, clock: ClockReport) -> pb.Event:
     size, objects = engine.approximate_size()
     return pb.Event(
         size=pb.SizeReply(
@@ -130,7 +131,10 @@ def database_size(engine: Engine, request: pb.Size, trusted_time: float = 0.0) -
             packed=engine.packed_tid,
             keeps_garbage=engine.packs.keeps_garbage,
             wrong_periods=list_periods(engine.state) if engine.state.periods.ByteSize() else None,
-            trusted_time=trusted_time,
+            trusted_time=clock.trusted_time,
+            is_time_confirmed=clock.is_confirmed,
+            confirmed_at=engine.state.periods.confirmed_at,
+            is_pack_delayed=bool(engine.state.periods.pack_delay.cause),
             expired_ids=engine.find_expired_ids(),
         )
     )

@@ -12,7 +12,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple
 
 from raftstorage.node.peers.clock import ClockReport, read_uptime
@@ -114,6 +114,8 @@ class PeriodRecorder:
                 self._cancel_step(command, now)  # the clock returned during a restart or a change of leader
             if not check.report.is_confirmed:
                 check = check._replace(since=previous.since)
+        if state.periods.confirmed_at > now + MAX_CLOCK_SKEW_SECONDS:
+            command.confirmed_at = 0.0  # the operator has confirmed a clock that was ahead
         self._previous = check
         self._update_current(command, check, now)
         return None if command == stored else command
@@ -132,15 +134,20 @@ class PeriodRecorder:
         if is_return:
             self._cancel_step(command, now)
             return
+        size = ceil(abs(seconds))
         if step.HasField("period"):
             command.ended.periods.append(step.period)
+            if seconds > 0 and step.seconds > 0 and step.period.start >= previous.since:
+                size += step.period.error.early_seconds  # the new period replaces the one that it contains
         total = step.total_seconds + seconds
         step.CopyFrom(pb.PeriodsCommand.Step(tid=previous.last, at=now, seconds=seconds, total_seconds=total))
         if seconds > 0 and not previous.report.is_confirmed:
             step.period.start, step.period.end = previous.since, max(check.last, timestamp_tid(now))
+            step.period.error.early_seconds = size
         elif seconds < 0 and check.last != previous.since:
             start = self._find_start(check, now, -seconds, previous.since)
             step.period.start, step.period.end = start, max(check.last, timestamp_tid(before))
+            step.period.error.early_seconds = step.period.error.late_seconds = size
         if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
             command.ended.periods.extend([step.period] if step.HasField("period") else [])
             step.CopyFrom(pb.PeriodsCommand.Step())
@@ -148,7 +155,11 @@ class PeriodRecorder:
     def _cancel_step(self, command: pb.PeriodsCommand, now: float) -> None:
         """Replace the step's period by the time for which the clock was wrong, which may be empty."""
         start, last = command.step.tid, self._driver.engine.state.last_tid
-        command.ended.periods.add(start=start, end=start if last == start else max(last, timestamp_tid(now)))
+        size = ceil(max(abs(command.step.seconds), abs(command.step.total_seconds)))
+        period = command.ended.periods.add(
+            start=start, end=start if last == start else max(last, timestamp_tid(now))
+        )
+        period.error.early_seconds = period.error.late_seconds = size
         command.step.CopyFrom(pb.PeriodsCommand.Step())
 
     def _update_current(self, command: pb.PeriodsCommand, check: _Check, now: float) -> None:
@@ -158,14 +169,17 @@ class PeriodRecorder:
             if not current.tid:
                 log.warning("the last transaction is dated %s, which is ahead of the clock", format_tid_time(last))
                 current.tid, period.start = last, last
-                if command.step.seconds >= 0 or not command.step.HasField("period"):  # else that has the start
+                if command.step.seconds < 0 and command.step.period.HasField("error"):  # the step has the start
+                    period.error.CopyFrom(command.step.period.error)
+                else:
                     period.start = self._find_start(check, now, tid_to_seconds(last) - now, last)
             if last > period.end:
                 period.end = max(last, timestamp_tid(tid_to_seconds(last) + MAX_CLOCK_SKEW_SECONDS))
         elif current.tid and last <= timestamp_tid(now):
             # Later commits may have happened at any time until now.
             end = last if last == current.tid else max(period.end, timestamp_tid(now))
-            command.ended.periods.add(start=period.start, end=end)
+            period.end = end
+            command.ended.periods.append(period)
             current.CopyFrom(pb.PeriodsCommand.Current())
 
     def _find_start(self, check: _Check, now: float, error: float, watched_after: bytes) -> bytes:

@@ -21,10 +21,12 @@ from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupported
 from raftstorage.node.service.writes.admission import AdmissionControl
+from raftstorage.node.service.writes.delays import measure_pack_delay
 from raftstorage.node.service.writes.subscriber_names import is_hidden, redact
 from raftstorage.node.transactions.errors import leadership_lost
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
+    CONFIRMED_TIME_LEVEL,
     FILLING_LEVEL,
     KEEP_GARBAGE_LEVEL,
     MAX_SITE_ERROR_CHARS,
@@ -38,8 +40,14 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.auth import has_role
 from raftstorage.proto.periods import decode_periods, merge_periods
-from raftstorage.proto.tids import MAX_CLIENT_TID, tid_to_seconds
+from raftstorage.proto.tids import MAX_CLIENT_TID, MAX_CLOCK_SKEW_SECONDS, tid_to_seconds
 from raftstorage.proto.util.text import sanitize_text
+
+_SUBSCRIBE_LEVELS = {
+    "missing": BACKUP_STATUS_LEVEL,
+    "delay": CONFIRMED_TIME_LEVEL,
+    "refusal": CONFIRMED_TIME_LEVEL,
+}
 
 
 def subscriber_statuses(engine: Engine, packing: pb.PackState, caller: Caller) -> list[Copy]:
@@ -108,7 +116,7 @@ def _may_change(session: ClientSession, subscription: pb.Subscription, *, remove
 
 
 class SubscriptionHandlers:
-    """Handles Subscribe, ListSubscriptions, Stand, KeepGarbage, SetFilling and WrongPeriods, on the event loop.
+    """Handles the requests about subscribers, site roles, marks and periods, on the event loop.
 
     `clock` returns seconds since the epoch.
     """
@@ -132,7 +140,7 @@ class SubscriptionHandlers:
 
     def subscribe(self, request: pb.Subscribe, responder: Responder) -> None:
         """Create, update or remove a subscription. Call this only on a ready leader."""
-        if self._level() < (BACKUP_STATUS_LEVEL if request.HasField("missing") else SUBSCRIPTIONS_LEVEL):
+        if self._level() < _SUBSCRIBE_LEVELS.get(request.WhichOneof("news") or "", SUBSCRIPTIONS_LEVEL):
             responder.reject(unsupported("subscriptions"))
             return
         caller, existing = responder.session.caller, self._driver.engine.subscriptions.by_name.get(request.name)
@@ -198,12 +206,43 @@ class SubscriptionHandlers:
     def add_periods(self, request: pb.WrongPeriods, responder: Responder) -> None:
         """Add the periods of a copy's source. Call this only on a ready leader."""
         known = decode_periods(self._driver.engine.state.periods.ended)
+        added = decode_periods(request, with_errors=self._level() >= CONFIRMED_TIME_LEVEL)
         if self._level() < PERIODS_LEVEL:
             responder.reject(unsupported("recording periods of wrong tids"))
-        elif merge_periods((*known, *decode_periods(request))) == known:
+        elif merge_periods((*known, *added)) == known:
             responder(self._pack_event())
         elif not self._admission.reject_write(responder, WriteKind.VOTED):
             self._propose(pb.Command(periods=pb.PeriodsCommand(ended=request)), responder, self._pack_event)
+
+    def confirm_time(self, request: pb.ConfirmTime, responder: Responder) -> None:
+        """Record that an operator has confirmed the present time. Call this only on a ready leader."""
+        now = self._clock()
+        if self._level() < CONFIRMED_TIME_LEVEL:
+            responder.reject(unsupported("confirming the time"))
+        elif responder.session.caller.is_scoped:
+            responder.reject(invalid("confirming the time requires the role operator for all databases"))
+        elif not abs(request.time - now) <= MAX_CLOCK_SKEW_SECONDS:
+            responder.reject(
+                invalid(
+                    f"the leader's clock is {now - request.time:+,.0f} s from this machine's. Correct the wrong "
+                    "clock first"
+                )
+            )
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            is_resolved = self._driver.engine.state.periods.pack_delay.cause == pb.Delay.WRONG_PERIOD
+            command = pb.PeriodsCommand(confirmed_at=now, pack_delay=pb.Delay() if is_resolved else None)
+            self._propose(pb.Command(periods=command), responder, self._pack_event)
+
+    def report_cutoff(self, request: pb.PackCutoff, responder: Responder) -> None:
+        """Record how far a pack stays behind its settings. Call this only on a ready leader."""
+        engine = self._driver.engine
+        delay = measure_pack_delay(engine, request)
+        if self._level() < CONFIRMED_TIME_LEVEL:
+            responder.reject(unsupported("recording a delayed pack"))
+        elif delay == engine.state.periods.pack_delay:
+            responder(self._pack_event())
+        elif not self._admission.reject_write(responder, WriteKind.VOTED):
+            self._propose(pb.Command(periods=pb.PeriodsCommand(pack_delay=delay)), responder, self._pack_event)
 
     def list(self, request: pb.ListSubscriptions, responder: Responder) -> None:
         """List the subscriptions. Call this only on a ready leader, which has applied all acknowledged changes."""

@@ -153,6 +153,7 @@ def run_commands(host: Host) -> set[str]:
     lines += [
         f"pack {nodes} --all --dry-run",
         f"pack {nodes} --all",
+        f"confirm-time {nodes} --days 7 --dry-run --timeout 2",
         f"blobs offload store --from {nodes} --dry-run",
     ]
     for database in host.catalog.list().databases:

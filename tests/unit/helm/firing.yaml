@@ -623,3 +623,18 @@ tests:
             exp_annotations:
               summary: The certificate of the client shop expires in 9d 23h 0m 0s.
               runbook: docs/operations/alerts.md#raftstoragecertificateends
+
+  - name: a period holds back a pack, and a store with a retention period refuses deletions
+    interval: 5m
+    input_series:
+      - {series: 'raftstorage_database_job_held_seconds{job="objects", instance="a", database="shop", task="pack", cause="wrong_period"}', values: '90000x14'}
+      - {series: 'raftstorage_database_job_held_seconds{job="objects", instance="a", database="shop", task="prune", cause="deletion_refused"}', values: '0x14'}
+    alert_rule_test:
+      - {alertname: RaftStorageJobHeldBack, eval_time: 50m, exp_alerts: []}
+      - alertname: RaftStorageJobHeldBack
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, database: shop, task: pack, cause: wrong_period}
+            exp_annotations:
+              summary: "The job pack of objects/shop is held back: wrong_period."
+              runbook: docs/operations/alerts.md#raftstoragejobheldback

@@ -198,6 +198,8 @@ def test_no_request_shows_or_changes_another_database(
         "list_subscriptions": {},
         "keep_garbage": {},
         "add_periods": {},
+        "confirm_time": {},
+        "report_cutoff": {"requested": tid, "cutoff": Z64},
         "set_filling": {"last_tid": tid},
         "pack_progress": {},
         "subscribe": {"name": f"{RIVAL} backup", "ends": True},

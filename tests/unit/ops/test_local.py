@@ -239,7 +239,7 @@ def test_no_port_is_returned_twice_before_its_node_can_bind_it() -> None:
 
 
 #: The commands whose modules import ZODB. Every other command must load without it.
-RECORD_COMMANDS = ["backup", "follow", "migrate", "promote", "restore", "revert"]
+RECORD_COMMANDS = ["backup", "confirm-time", "follow", "migrate", "promote", "restore", "revert"]
 
 
 @pytest.mark.parametrize(

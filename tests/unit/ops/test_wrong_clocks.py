@@ -44,7 +44,7 @@ from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
 #: The start is in the future, because gRPC compares its deadlines with the real clock.
 START, STEP, HOUR = "2080-03-01", 600, 3600
-REFUSAL = "a leader's clock was wrong"
+REFUSAL = "a clock was wrong"
 #: The error of the clock at each of the four commits, and the real time that passes after them.
 STATES = {
     "right": ((0, 0, 0, 0), 0),
@@ -313,7 +313,7 @@ def test_commands_keep_to_the_trusted_time_after_a_reboot_with_a_wrong_clock(
         clock.advance(400 * DAY)
         nodes.start(1)
         command("pack", "--addresses", nodes.addresses, "--days", "7")
-        assert "keeps 400.0 more days" in caplog.text
+        assert "held back by 400.0 days" in caplog.text
         with open_database(nodes.addresses) as db:
             db.pack(days=7)
         with closing(ZODB.DB(ClientStorage(nodes.addresses))) as zodb:

@@ -42,7 +42,12 @@ def test_a_role_includes_the_lower_roles() -> None:
     assert not has_role([], "reader")
     assert "load_before" in allowed_requests(["reader"])
     assert "vote" not in allowed_requests(["reader"])
-    assert allowed_requests(["writer"]) == set(REQUEST_ROLES) - {"tier", "check_blob_store", "hold_writers"}
+    assert allowed_requests(["writer"]) == set(REQUEST_ROLES) - {
+        "tier",
+        "check_blob_store",
+        "hold_writers",
+        "confirm_time",
+    }
     assert allowed_requests(["operator"]) == set(REQUEST_ROLES)
     assert allowed_requests([]) == frozenset()
 

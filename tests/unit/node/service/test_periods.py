@@ -180,7 +180,7 @@ def test_a_leader_that_drifts_until_it_is_overruled_leaves_earlier_times_usable(
         node.tids.append(timestamp_tid(START + 40 * number + node.error))
     node.state.last_tid = node.tids[-1]
     node.set_error(0)
-    assert [period.start for period in node.backup] == [node.tids[-3]]
+    assert min(period.start for period in node.backup) == node.tids[-3]
 
 
 @pytest.mark.parametrize("seed", range(30))

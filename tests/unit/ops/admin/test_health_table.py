@@ -10,6 +10,7 @@ import json
 import math
 import os
 import re
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -17,11 +18,13 @@ from typing import Any, NamedTuple
 
 import pytest
 from raftstorage.client.cluster import Call, admin
+from raftstorage.client.cluster.times import copy_periods
 from raftstorage.node.diagnostics import backups
 from raftstorage.node.node import Node
 from raftstorage.ops.cli import app
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.periods import WrongPeriod
+from raftstorage.proto.tids import Z64, timestamp_tid
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS
@@ -128,6 +131,24 @@ def pack(site: Site) -> None:
     run("pack", "--days", "0", "--addresses", site.hosting.addresses)
 
 
+def refuse_backup(site: Site, cause: Any) -> None:
+    name = back_up(site)
+    admin.report_refusal(site.cluster(), name, cause)
+
+
+def delay_prune(site: Site, cause: Any) -> None:
+    name = back_up(site)
+    admin.report_delay(site.cluster(), name, pb.Delay(cause=cause, seconds=3 * 86_400))
+
+
+def hold_pack(site: Site) -> None:
+    """Pack to three days after the only commits, in a period that release 0.4.0 could have recorded."""
+    add_data(site)
+    now, cluster = time.time() + 3 * 86_400, site.cluster()
+    copy_periods((WrongPeriod(Z64, timestamp_tid(now + 3600)),), cluster, cluster.read_point())
+    admin.pack(cluster, timestamp_tid(now), None, now=now + 3600)
+
+
 class Row(NamedTuple):
     """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix."""
 
@@ -143,6 +164,13 @@ TABLE = {
     "no job": Row(NO_BACKUP, add_data, "healthy", "", ""),
     "no backup is configured": Row({}, add_data, "healthy", "", "NoBackup"),
     "the backup works": Row(BACKUP, back_up, "healthy", "", ""),
+    "the backup needs adoption": Row(
+        BACKUP, partial(refuse_backup, cause=pb.Delay.NEEDS_ADOPTION), "degraded", "backup adopt", "JobHeldBack"
+    ),
+    "a slow store holds back prunes": Row(
+        BACKUP, partial(delay_prune, cause=pb.Delay.STORE_CLOCK), "degraded", "by 3.0 days", "JobHeldBack"
+    ),
+    "a period holds back a pack": Row(NO_BACKUP, hold_pack, "degraded", "raftstorage confirm-time", "JobHeldBack"),
     "no quorum": Row(
         {"count": 3}, stop_majority, "unavailable", "no leader, so", "NoLeader MemberMissing NoSpareVoter"
     ),

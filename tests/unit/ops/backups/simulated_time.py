@@ -12,6 +12,7 @@ from raftstorage.node.monitoring import activity
 from raftstorage.node.peers import clock
 from raftstorage.node.service import storage
 from raftstorage.node.service.writes import periods
+from raftstorage.ops.backups.job import BackupJob
 
 DAY = 86400
 
@@ -30,6 +31,9 @@ class SimulatedTime:
         monkeypatch.setattr(time, "time", lambda: self._offset + time.monotonic())
         # Moving this clock stands for time that has passed, which a node must not take for a step of its clock.
         monkeypatch.setattr(periods, "MIN_STEP_SECONDS", float("inf"))
+        # Files have the real time until `date_files`, which a run must not record as the store's clock.
+        self.compare_clocks = BackupJob._compare_clocks
+        monkeypatch.setattr(BackupJob, "_compare_clocks", lambda self: None)
         # These modules bind the clock as a default argument.
         for module in (service, activity, clock, storage):
             for _, cls in inspect.getmembers(module, inspect.isclass):
@@ -58,9 +62,10 @@ class SimulatedTime:
     def today(self):
         return str(datetime.fromtimestamp(self.now, UTC).date())
 
-    def date_files(self, directory):
-        """Give the files that were written since the last call the simulated time."""
+    def date_files(self, directory, at=None):
+        """Give the files that were written since the last call the simulated time, or the time `at`."""
+        at = at or self.now
         for path in directory.rglob("*"):
             if path.is_file() and (path, path.stat().st_mtime_ns) not in self._dated:
-                os.utime(path, (self.now, self.now))
+                os.utime(path, (at, at))
                 self._dated.add((path, path.stat().st_mtime_ns))

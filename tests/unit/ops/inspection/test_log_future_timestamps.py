@@ -41,7 +41,7 @@ def test_an_ambiguous_time_is_rejected(tmp_path: Path) -> None:
         with db.transaction() as connection:
             connection.root["page"] = 2
         latest = db.undo_log(0, 1)[0]
-        with later, pytest.raises(ValueError, match=r"a leader's clock was wrong.* Give a tid"):
+        with later, pytest.raises(ValueError, match=r"a clock was wrong.* Give a tid"):
             db.at(meanwhile)
         for known in (latest.tid, datetime.now(UTC)):
             with db.at(known) as then:
@@ -49,6 +49,6 @@ def test_an_ambiguous_time_is_rejected(tmp_path: Path) -> None:
     with later:
         for option in ("--since", "--until"):
             status, lines = log(db_address, option, meanwhile.isoformat())
-            assert status == 2 and "a leader's clock was wrong" in " ".join(lines)
+            assert status == 2 and "a clock was wrong" in " ".join(lines)
         assert log(db_address, "--since", latest.tid.hex())[1][0].startswith(latest.tid.hex())
         assert len(log(db_address, "--since", before.isoformat())[1]) == 4

@@ -1,0 +1,49 @@
+"""Finds the jobs of a database that are held back, for `status` and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.writes.subscriber_names import redact
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.admin_pb2 import HeldJob
+from raftstorage.proto.delays import ALL_JOBS, MAX_DELAY_SECONDS
+from raftstorage.proto.settings.upkeep import BACKUP, PACK, PRUNE
+from raftstorage.proto.tids import next_tid, tid_to_seconds
+
+
+def find_held_jobs(engine: Engine, packing: pb.PackState, trusted_lag: float, caller: Caller) -> Iterator[HeldJob]:
+    """Yield the jobs that are held back. `trusted_lag` is how far the trusted time is behind the clock."""
+    if trusted_lag > MAX_DELAY_SECONDS:
+        yield HeldJob(job=ALL_JOBS, cause=pb.Delay.TRUSTED_TIME, seconds=trusted_lag)
+    delay, role = engine.state.periods.pack_delay, engine.site_role
+    is_copy = any(each.is_restored for each in engine.epochs.history[-1:]) or engine.state.is_filling
+    is_resolved = delay.cause == pb.Delay.UNFINISHED_COPY and not is_copy
+    if delay.cause and not (is_resolved or role.following or role.stopped):  # only the primary site packs
+        yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds)
+    awaited = {each.name for each in packing.awaited}
+    for each in engine.subscriptions.by_name.values():
+        name = redact(each, caller).name
+        if (
+            each.name in awaited
+            and (lag := tid_to_seconds(packing.wanted) - each.complete / 1000) > MAX_DELAY_SECONDS
+        ):
+            yield HeldJob(job=PACK, cause=pb.Delay.SUBSCRIBER, seconds=lag, subscriber=name)
+        if each.delay.cause:
+            yield HeldJob(job=PRUNE, cause=each.delay.cause, seconds=each.delay.seconds, subscriber=name)
+        if each.refusal:
+            yield HeldJob(job=BACKUP, cause=each.refusal, subscriber=name)
+
+
+def measure_pack_delay(engine: Engine, report: pb.PackCutoff) -> pb.Delay:
+    """Return for how long the oldest transaction that a pack has left has been due, if that is to be reported."""
+    after = max(report.cutoff, engine.packed_tid)
+    if not report.cause or after >= min(engine.last_tid, report.requested):
+        return pb.Delay()
+    oldest = next(engine.state.store.scan("transactions", next_tid(after)), (engine.last_tid,))[0]
+    if report.cause == pb.Delay.FUTURE_TIDS and any(after):  # that transaction's own date says nothing
+        oldest = after
+    seconds = tid_to_seconds(report.requested) - tid_to_seconds(oldest)
+    return pb.Delay(cause=report.cause, seconds=seconds) if seconds > MAX_DELAY_SECONDS else pb.Delay()

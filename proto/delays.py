@@ -1,0 +1,93 @@
+"""What can hold back a pack, prune, sweep or backup: the one table of causes, and of the way out of each."""
+
+from __future__ import annotations
+
+from raftstorage.proto.storage_pb2 import Delay
+from raftstorage.proto.tids import tid_to_seconds
+
+#: `status` and the alert report a job that is further behind its settings than this.
+MAX_DELAY_SECONDS = 86_400.0
+#: The name of the job in a delay that concerns all packs, prunes and sweeps.
+ALL_JOBS = "all"
+
+_CONFIRM = "if the clock is right now, run raftstorage confirm-time"
+_CAUSES = {
+    Delay.TRUSTED_TIME: (
+        "no majority has confirmed the clock since the node was down or its clock jumped",
+        f"correct the clock or, {_CONFIRM}",
+    ),
+    Delay.WRONG_PERIOD: (
+        "a clock was wrong, so transactions may be younger than their timestamps",
+        f"{_CONFIRM}. The next run then catches up",
+    ),
+    Delay.FUTURE_TIDS: (
+        "transactions are dated in the future, so their age is unknown",
+        "correct the clock. Until it reaches that date, only pack --days 0 and a new backup location shed history",
+    ),
+    Delay.STORE_CLOCK: (
+        "the store's clock is behind the database's",
+        "correct the wrong clock. If the database's clock is right, you can also run raftstorage confirm-time",
+    ),
+    Delay.LOCAL_CLOCK: (
+        "the pruning machine's clock, or the latest run that saved all databases, is behind the database's clock",
+        "correct the wrong clock, and check that the backup succeeds for every database",
+    ),
+    Delay.DELETION_REFUSED: (
+        "the store refuses to delete obsolete files",
+        "allow deletions, or wait until the store's retention period ends",
+    ),
+    Delay.DAMAGE: (
+        "files of the backup are missing or corrupt",
+        "run raftstorage backup verify. Put the files back, or back up to a new location",
+    ),
+    Delay.FAILURE: ("the latest prune failed", "run raftstorage backup prune, which shows the error"),
+    Delay.PROTECTED_POINT: (
+        "later points in time cannot be restored for all databases together",
+        "run raftstorage backup verify, and check that every database is saved and replicated",
+    ),
+    Delay.UNFINISHED_COPY: (
+        "an import or restore into the database may be continued",
+        "finish it, and commit a transaction",
+    ),
+    Delay.SUBSCRIBER: (
+        "this subscriber has not read the transactions yet",
+        "let it catch up or, if it is obsolete, run raftstorage unsubscribe",
+    ),
+    Delay.NEEDS_ADOPTION: (
+        "this cluster was recovered or copied from the one that is backed up there",
+        "back a test copy up to another location. If it replaces the original, run raftstorage backup adopt",
+    ),
+    Delay.DIVERGED: (
+        "the backup has another history than the database",
+        "keep that backup, back up to a new location, and run raftstorage unsubscribe for the old one",
+    ),
+}
+
+
+def find_period_delay(requested: bytes, cutoff: bytes, last: bytes, now: float) -> Delay:
+    """Return the delay of a job whose cutoff a period has moved. `last` is the latest transaction."""
+    if cutoff >= min(requested, last):
+        return Delay()
+    is_ahead = tid_to_seconds(last) > now + MAX_DELAY_SECONDS
+    seconds = tid_to_seconds(requested) - tid_to_seconds(cutoff) if any(cutoff) else 0.0
+    return Delay(cause=Delay.FUTURE_TIDS if is_ahead else Delay.WRONG_PERIOD, seconds=seconds)
+
+
+def explain_delay(delay: Delay) -> tuple[str, str]:
+    """Return why a job is held back, and what to do. A newer release may have reported an unknown cause."""
+    return _CAUSES.get(delay.cause, ("of a cause that this release does not know", "upgrade raftstorage"))
+
+
+def describe_delay(subject: str, delay: Delay) -> str:
+    """Return the statement that `subject`, such as "the pack", is held back, with the size and the cause."""
+    if delay.seconds >= MAX_DELAY_SECONDS:
+        size = f" by {delay.seconds / 86_400:,.1f} days"
+    else:
+        size = f" by {delay.seconds / 60:,.0f} min" if delay.seconds else ""
+    return f"{subject} is held back{size}, because {explain_delay(delay)[0]}"
+
+
+def format_warning(subject: str, delay: Delay) -> str:
+    """Return the warning that a command prints about its own delay."""
+    advice = explain_delay(delay)[1]
+    return f"warning: {describe_delay(subject, delay)}. {advice[0].upper()}{advice[1:]}"

@@ -1,0 +1,102 @@
+"""A store whose clock is slow, and a backup run that is refused, with real nodes and backups."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.ops.backups import source_site
+from raftstorage.ops.backups.job import BackupJob, open_backup_job
+from raftstorage.ops.cli import app
+from raftstorage.proto.epochs import Ancestry
+from raftstorage.proto.storage_pb2 import Delay
+from raftstorage.proto.tids import timestamp_tid
+from typer.testing import CliRunner
+
+from tests.support.in_process import Nodes
+
+
+@pytest.fixture
+def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
+    with closing(Nodes(tmp_path, count=getattr(request, "param", 1))) as nodes:
+        nodes.wait_for_features()
+        yield nodes
+
+
+def open_archive(path: Path) -> Archive:
+    return Archive(open_store(str(path)))
+
+
+def back_up(nodes: Nodes, path: Path) -> None:
+    with open_database(nodes.addresses) as db:
+        db.run(lambda connection: connection.root().update(time=time.time()))
+    with open_backup_job(open_archive(path), nodes.addresses, 30) as job:
+        job.run()
+
+
+@pytest.fixture
+def slow_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a backup's location, whose files a mock dates 290 seconds early."""
+    path, compare_clocks = tmp_path / "backup", BackupJob._compare_clocks
+
+    def date_files(job: BackupJob) -> None:
+        for each in path.rglob("*"):
+            os.utime(each, (time.time() - 290,) * 2)
+        compare_clocks(job)
+
+    monkeypatch.setattr(BackupJob, "_compare_clocks", date_files)
+    return path
+
+
+def test_the_doubt_has_the_size_of_the_lag_survives_a_copy_and_can_be_ended(
+    nodes: Nodes, slow_store: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    back_up(nodes, slow_store)
+    assert "s behind the database's" in caplog.text
+    copy = open_archive(shutil.copytree(slow_store, tmp_path / "copy", copy_function=shutil.copyfile))
+    assert [period[2:] for period in copy.list_wrong_periods()] == [(0, 300)]
+    with pytest.raises(BackupError, match="by up to 300 s"):
+        copy.resolve_time(timestamp_tid(time.time() - 100))
+    assert copy.resolve_time(early := timestamp_tid(time.time() - 1000)) == early
+    last = copy.manifest.last
+    assert CliRunner().invoke(app, ["confirm-time", nodes.addresses, "--days", "7", "--yes"]).exit_code == 0
+    back_up(nodes, slow_store)
+    assert [period.start for period in open_archive(slow_store).list_wrong_periods()] == [last]
+
+
+@pytest.mark.parametrize("nodes", [3], indirect=True)
+def test_a_time_that_a_majority_has_confirmed_is_not_doubted(
+    nodes: Nodes, slow_store: Path, wait_for: Any
+) -> None:
+    wait_for(lambda: all(node._clock.report().is_confirmed for node in nodes.nodes.values()), "a confirmed time")
+    back_up(nodes, slow_store)
+    assert open_archive(slow_store).list_wrong_periods() == ()
+
+
+@pytest.mark.parametrize(
+    ("check", "result", "cause"),
+    [("needs_adoption", True, Delay.NEEDS_ADOPTION), ("compare", Ancestry.UNKNOWN, Delay.DIVERGED)],
+)
+def test_a_refused_run_is_reported_until_a_run_succeeds(
+    nodes: Nodes, tmp_path: Path, check: str, result: object, cause: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    back_up(nodes, tmp_path / "backup")
+    with monkeypatch.context() as patch:
+        patch.setattr(source_site, check, lambda *_, **__: result)  # a mock of a check that has its own tests
+        with pytest.raises(BackupError):
+            back_up(nodes, tmp_path / "backup")
+    (held,) = Catalog(nodes.addresses).list().databases[0].held_jobs
+    assert (held.job, held.cause) == ("backup", cause)
+    back_up(nodes, tmp_path / "backup")
+    assert not Catalog(nodes.addresses).list().databases[0].held_jobs

@@ -1,0 +1,83 @@
+"""A doubt about time has a size and an end."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+
+import pytest
+from raftstorage.proto.periods import (
+    MAX_PERIODS,
+    AmbiguousTime,
+    WrongPeriod,
+    decode_periods,
+    encode_periods,
+    find_cutoff,
+    merge_periods,
+    time_to_tid,
+)
+from raftstorage.proto.tids import Z64, previous_tid, timestamp_tid
+
+START, HOUR, DAY = 1_800_000_000, 3600, 86_400
+
+
+def at(seconds: float) -> bytes:
+    return timestamp_tid(START + seconds)
+
+
+def list_nightly_steps(first: int, days: int) -> list[WrongPeriod]:
+    """Return the periods of a machine that is paused for 12 hours every night."""
+    return [WrongPeriod(at(day * DAY - 36 * HOUR), at(day * DAY), 12 * HOUR, 0) for day in range(first, days)]
+
+
+@pytest.mark.parametrize(
+    ("period", "confirmed_at", "cutoff"),
+    [
+        (WrongPeriod(Z64, at(DAY), 120, 0), 0, at(HOUR - 120)),
+        (WrongPeriod(Z64, at(DAY), 120, 120), 0, at(HOUR - 120)),
+        (WrongPeriod(Z64, at(DAY), 0, 120), 0, at(HOUR)),
+        (WrongPeriod(at(0), at(DAY), DAY, 0), 0, at(HOUR - DAY)),
+        (WrongPeriod(at(0), at(DAY), DAY, DAY), 0, at(0)),
+        (WrongPeriod(at(0), at(DAY)), 0, at(0)),
+        (WrongPeriod(at(0), at(60)), 0, at(HOUR)),
+        (WrongPeriod(at(0), at(DAY)), START + DAY, at(HOUR)),
+        (WrongPeriod(at(0), at(DAY)), START + DAY - 1, at(0)),
+    ],
+)
+def test_a_period_moves_a_cutoff_by_its_size(period: WrongPeriod, confirmed_at: float, cutoff: bytes) -> None:
+    assert find_cutoff(at(HOUR), [period], confirmed_at) == cutoff
+
+
+def test_a_chain_from_an_older_release_ends_although_the_steps_go_on() -> None:
+    periods = [WrongPeriod(Z64, at(10 * DAY)), *list_nightly_steps(11, 30)]
+    assert find_cutoff(at(9 * DAY), periods, 0) == Z64
+    assert find_cutoff(at(23 * DAY), periods, 0) >= at(20 * DAY)
+
+
+def test_years_of_nightly_steps_keep_recent_doubts_small() -> None:
+    periods: tuple[WrongPeriod, ...] = ()
+    for period in list_nightly_steps(0, 400):
+        periods = merge_periods((*periods, period))
+    assert len(periods) == MAX_PERIODS
+    assert merge_periods((*periods, *list_nightly_steps(0, 400))) == periods  # a replicator adds them again
+    assert decode_periods(encode_periods(periods)) == periods
+    assert find_cutoff(at(393 * DAY), periods, 0) >= at(390 * DAY)
+    assert find_cutoff(at(200 * DAY), periods, 0) >= at(180 * DAY)
+
+
+@pytest.mark.parametrize(("seconds", "is_refused"), [(-61, False), (-59, True), (119, True), (121, False)])
+def test_a_time_is_refused_only_if_the_error_could_select_another_transaction(
+    seconds: int, is_refused: bool
+) -> None:
+    tids, requested = [at(0), at(HOUR), at(2 * HOUR)], at(HOUR + seconds)
+    periods = [WrongPeriod(Z64, tids[-1], 120, 60)]
+
+    def resolve() -> bytes:
+        return time_to_tid(
+            requested, tids[-1], periods, START + DAY, find_next=lambda tid: tids[bisect_right(tids, tid)]
+        )
+
+    if is_refused:
+        with pytest.raises(AmbiguousTime, match=f"by up to 120 s.*{previous_tid(tids[1]).hex()} excludes"):
+            resolve()
+    else:
+        assert resolve() == requested
