@@ -38,7 +38,7 @@ SocketAddress = tuple[str, int]
 CONNECT_TIMEOUT_SECONDS = 3.0
 #: How long an attempt runs before the next attempt starts.
 ATTEMPT_DELAY_SECONDS = 0.25
-#: The attempts that one dial makes on one way, and how many of them may fail with an error. If a load balancer
+#: The attempts that a dial makes on each way, and how many of them may fail with an error. If a load balancer
 #: chooses at random among three backends, all attempts reach the same hung backend in one of 6,561 dials.
 MAX_ATTEMPTS_PER_WAY, MAX_FAILURES_PER_WAY = 8, 4
 #: While a step has a time limit, a dial checks for new ways at least once in this many attempt delays.

@@ -1,4 +1,4 @@
-"""The campaign's scenarios for the ways in. One fault serves all ways at once, and yields a row for each."""
+"""The campaign's scenarios for the ways in. One fault serves all ways concurrently, and yields a row for each."""
 
 from __future__ import annotations
 

@@ -237,7 +237,7 @@ def test_a_cancelled_handshake_closes_its_connection(
 def test_a_dial_that_is_cancelled_as_its_tls_handshake_ends_does_not_break_the_next_dial(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The loop would close such a transport gracefully, and go on using the descriptor meanwhile."""
+    """The loop would close such a transport gracefully, and use the descriptor meanwhile."""
     files = Authority().issue(tmp_path, "peer")
     serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files / "ca.crt")
     serving.load_cert_chain(files / "tls.crt", files / "tls.key")
