@@ -65,7 +65,8 @@ from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
-from raftstorage.node.upkeep.facts import estimate_restore_bytes, list_unpacked
+from raftstorage.node.upkeep.facts import estimate_restore_bytes
+from raftstorage.node.upkeep.job_monitor import JobMonitor
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.supervisor import Supervisor
@@ -73,7 +74,7 @@ from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.admin_pb2 import ConnectionProblem, Installation
-from raftstorage.proto.settings.upkeep import PACK, parse_separate_jobs
+from raftstorage.proto.settings.upkeep import BACKUP
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.util.tracing import get_tracer
@@ -250,6 +251,7 @@ class Node:
             follows=bool(self._upkeep.follow),
             await_restore=options.await_restore,
             without_backup=options.without_backup,
+            has_backup_job=BACKUP in options.separate_job,
         )
         disk = self.disk = DiskWatcher(
             partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk),
@@ -296,6 +298,8 @@ class Node:
         self._recorder = ActivityRecorder(
             driver, self.metrics, self._is_peer_reachable, lambda: disk.level, self._storage.default.pack_state
         )
+        self._jobs = JobMonitor(options, driver.databases, clock.now, lambda: driver.leader == identity.node_id)
+        self.metrics.watch_jobs(self._jobs.is_failing)
         admin = AdminService(driver, identity, self._members, self.versions, self._status_sources())
         self._watcher = ClusterMonitor(
             identity.node_id,
@@ -336,6 +340,7 @@ class Node:
         for work in (*parts.background_tasks(), self._recorder.run(), promotion.run(), ready, seek, probe):
             self._start_background_task(work, close)
         self._start_background_task(self._supervisor.run(), close)
+        self._start_background_task(self._jobs.run(), close)
 
     @property
     def _dialable_address(self) -> str:
@@ -542,6 +547,7 @@ class Node:
             starts=lambda: self._peers.handshaker.starts or pb.Starts(),
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
             installation=self._report_installation,
+            on_verified=self._jobs.record_verification,
         )
 
     def _describe_installation(self) -> Installation:
@@ -550,14 +556,14 @@ class Node:
     def _report_installation(self) -> Installation:
         """Like `_describe_installation`, but also reads the databases' history, so it needs the event loop."""
         installation = self._describe_installation()
-        if age := parse_separate_jobs(self.options.separate_job).get(PACK):
-            installation.unpacked.extend(list_unpacked(self.driver.databases, self._clock.now(), 0, age))
+        installation.unpacked.extend(self._jobs.find_unpacked())
         return installation
 
     def _problems(self) -> list[str]:
         """Return this node's current problems for `raftstorage status`, one line each, with advice."""
         problems = [problem.text for problem in self._peers.problems()] + self._members.problems()
         problems += self._security.problems()
+        problems += self._jobs.list_problems()
         tier_problem = self._tier_reader.problem(has_offloaded_blobs(self.driver.databases))
         problems += filter(
             None, (self.disk.problem(), self._installer.problem(), tier_problem, self._supervisor.problem())

@@ -80,6 +80,8 @@ INITIAL_RESTORE_LEVEL = 14
 DISCARD_UPLOADS_LEVEL = 14
 #: From this feature level on, a database records the size of a clock's error, confirmed times, and delayed upkeep.
 CONFIRMED_TIME_LEVEL = 15
+#: From this feature level on, the beginning of the first epoch does not count as a complete pass of the offloader.
+FIRST_PASS_LEVEL = 15
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

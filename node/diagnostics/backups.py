@@ -43,7 +43,23 @@ def is_usable_backup(subscriber: pb.Copy | Subscription, last_tid: bytes) -> boo
     return has_state(subscriber, last_tid) and not subscriber.missing and not is_site
 
 
+def is_saved_by_job(subscribers: Iterable[Subscription], last_tid: bytes) -> bool:
+    """Return whether an operator's recurring backup has saved a database.
+
+    A tenant's own backup, or a backup that was made once by hand, must not hide a job that fails.
+    """
+    return any(
+        each.interval and not each.owner.scoped and is_usable_backup(each, last_tid) for each in subscribers
+    )
+
+
 def lacks_backup(subscribers: Iterable[Subscription], last_tid: bytes, site: pb.Followed | None) -> bool:
     """Return whether a writable database has data that no backup covers."""
     is_writable = site is None or site.untold
     return is_writable and any(last_tid) and not any(is_usable_backup(each, last_tid) for each in subscribers)
+
+
+def lacks_job_backup(subscribers: Iterable[Subscription], last_tid: bytes, site: pb.Followed | None) -> bool:
+    """Return whether a separate backup job has yet to save a database with data, even at a secondary site."""
+    is_fenced = site is not None and site.stopped
+    return any(last_tid) and not is_fenced and not is_saved_by_job(subscribers, last_tid)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftstorage.proto.settings.upkeep import FOLLOW, OFFLOAD
+from raftstorage.proto.settings.upkeep import BACKUP_TRY, FOLLOW, OFFLOAD
 
 from .status import NodeStatus, find_current_reply, list_replies
 
 #: The chart's component of each job whose pods have another name.
 _COMPONENTS = {OFFLOAD: "offloader", FOLLOW: "follower"}
 #: The command of each job that has another name.
-_COMMANDS = {OFFLOAD: "blobs offload", "restore": "restore --initial"}
+_COMMANDS = {OFFLOAD: "blobs offload", BACKUP_TRY: "backup try", "restore": "restore --initial"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
-from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, IDLE_STATE, OFFLOAD, PACK
+from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, FOLLOW, IDLE_STATE, OFFLOAD, PACK
 
 from .delays import check_delays
 from .finding import Finding
@@ -38,7 +38,9 @@ def _check_first_success(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 " It needs --follow or --expect-every, and --all for named databases.", chart=""
             )
             advice = f"wait for its first run.{needs} If that is past, {advice}"
-        elif job not in installation.separate_jobs:
+        elif job == OFFLOAD and any(each.name == job for each in source.upkeep.state.jobs):
+            continue  # `_check_upkeep` reports the nodes' own offloader
+        elif job == FOLLOW and job not in installation.separate_jobs:
             advice = "check the leader's log, and the network between the sites"
         yield Finding(text, advice)
 

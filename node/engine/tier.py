@@ -26,6 +26,7 @@ from raftstorage.node.engine.reader import Reader
 from raftstorage.node.engine.schema import OFFLOADED_FORMAT, StoredBlob, blob_key, seal, unseal
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.types import Z64, ApplyResult
+from raftstorage.proto import FIRST_PASS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import (
     EPOCH_LIMIT,
@@ -127,12 +128,13 @@ class Tier:
 
     def _begin_epoch(self, request: pb.Tier, stamp: int, changes: list[Change]) -> None:
         before = self.cluster_state
+        first_pass = 0 if self._state.supports_level(FIRST_PASS_LEVEL) else stamp
         after = pb.TierState(
             epoch=request.epoch,
             token=request.token,
             location=request.begin,
             reported=stamp,
-            complete=before.complete or stamp,
+            complete=before.complete or first_pass,
             swept=before.swept,
         )
         self._store_cluster_state(after, changes)

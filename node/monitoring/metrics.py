@@ -38,7 +38,7 @@ from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import Installation, Validity
-from raftstorage.proto.settings.upkeep import CONTINUOUS_JOBS
+from raftstorage.proto.settings.upkeep import BACKUP_TRY, CONTINUOUS_JOBS, OFFLOAD, PACK, VERIFY
 from raftstorage.proto.transport.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -228,6 +228,11 @@ class NodeMetrics:
             "1 if a separate job or the replicator has never succeeded",
             "task",
         )
+        self._job_failing = gauge(
+            "job_failing",
+            "1 if the offloader or a verification has found a problem, or a separate periodic job is late",
+            "task",
+        )
         self.database_bytes = gauge("database_bytes", "Approximate size of the database on disk")
         self.log_bytes = gauge("log_bytes", "Size of the Raft log on disk")
         self.objects = gauge("objects", "Approximate number of objects in the database")
@@ -378,6 +383,11 @@ class NodeMetrics:
 
         for job in CONTINUOUS_JOBS:
             self._never_succeeded.labels(job).set_function(partial(has_never_succeeded, job))
+
+    def watch_jobs(self, is_failing: Callable[[str], bool]) -> None:
+        """Export which jobs fail. `is_failing` is called in the HTTP thread."""
+        for job in (OFFLOAD, PACK, VERIFY, BACKUP_TRY):
+            self._job_failing.labels(job).set_function(partial(is_failing, job))
 
     def watch_starts(self, starts: Sequence[float], planned: Sequence[float]) -> None:
         self.unplanned_starts.set_function(lambda: len(recent_unplanned_starts(starts, planned, time.time())))

@@ -37,7 +37,7 @@ class TierCollector(Collector):
             ("bytes", "Total size of the offloaded blobs", status.bytes),
             (
                 "offloader_age_seconds",
-                "Time since the offloader last finished a pass, or 0 if no offloader has ever run",
+                "Time since the offloader last finished a pass, or 0 before its first pass",
                 max(0.0, time.time() - status.complete) if status.complete else 0.0,
             ),
             ("halted", "1 while the blob store is halted, because two clusters have used it", status.halted),

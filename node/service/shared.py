@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
+from raftstorage.node.diagnostics.backups import lacks_job_backup
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.pack.scheduler import PackSlices
@@ -115,7 +116,7 @@ class SharedResources:
         self.tier_reader = TierReader(limits.blob_store)
         self.drain_rate = DrainRate()
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))
-        metrics.watch_databases(self._samples)
+        metrics.watch_databases(lambda: self._samples(driver, limits))
         metrics.watch_awaits_restore(lambda: awaits_restore(driver.databases, limits))
         self._watch_queues(driver, metrics, limits, bounds)
 
@@ -128,9 +129,13 @@ class SharedResources:
         self.ticker.remove(self.services.pop(number))
         self.budgets.is_shared = len(self.services) > 1
 
-    def _samples(self) -> Iterator[DatabaseSample]:
-        for service in list(self.services.values()):  # copy atomically: the event loop may add a database
-            yield service.sample()
+    def _samples(self, driver: Driver, limits: SessionLimits) -> Iterator[DatabaseSample]:
+        for number, service in list(self.services.items()):  # copy atomically: the event loop may add a database
+            sample = service.sample()
+            if limits.has_backup_job and (engine := driver.databases.engines.get(number)):
+                is_unsaved = lacks_job_backup(sample.subscriptions, engine.last_tid, sample.followed)
+                sample = sample._replace(lacks_backup=is_unsaved)
+            yield sample
 
     def _watch_queues(
         self, driver: Driver, metrics: NodeMetrics, limits: SessionLimits, bounds: AdmissionLimits

@@ -87,6 +87,7 @@ class SessionLimits:
         follows: The node has --follow, so its unused default database must not accept a first transaction.
         await_restore: The node has --await-restore.
         without_backup: The node has --without-backup.
+        has_backup_job: The node has --separate-job backup.
     """
 
     max_record_bytes: int = 64 << 20
@@ -107,6 +108,7 @@ class SessionLimits:
     follows: bool = False
     await_restore: bool = False
     without_backup: bool = False
+    has_backup_job: bool = False
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:

@@ -137,7 +137,7 @@ def _format_tier(reply: pb.StatusReply) -> str:
         f"{format_size(reply.database_bytes)} local"
     )
     age = format_duration(max(0.0, reply.clock - tier.complete))
-    progress = f"the offloader is at most {age} behind" if tier.complete else "no offloader has run yet"
+    progress = f"the offloader is at most {age} behind" if tier.complete else "no offloader has finished a pass"
     return f"blob store {tier.location or '(not set on the leader)'}: {sizes}; {progress}"
 
 

@@ -250,7 +250,7 @@ class NodeConfig:
     separate_job: Sequence[str] = _option(
         Group.UPKEEP, "JOB", (),
         "A job that runs outside the nodes, so that `status` reports it if it does not work: backup, offload, "
-        "follow, or pack with the age by which it has removed history, such as pack=9d.",
+        "follow, or pack, verify or backup-try with the age at which it is late, such as pack=9d.",
     )
     helm_release: str = _option(
         Group.PROGRAMS, "NAMESPACE/NAME", "",

@@ -38,14 +38,17 @@ CONTINUOUS_JOBS = (BACKUP, OFFLOAD, FOLLOW)
 
 
 def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:
-    """Return the jobs in `--separate-job`: `pack` with its age in seconds, others with 0. Raises ValueError."""
+    """Return the jobs in `--separate-job`: periodic jobs with their age in seconds, others with 0.
+
+    Raises ValueError for an unknown job.
+    """
     jobs = {}
     for value in values:
         name, has_age, age = value.partition("=")
         jobs[name] = parse_duration(age, "d") if has_age else 0.0
-        if not (name == PACK and jobs[name] if has_age else name in CONTINUOUS_JOBS):
+        if not (name in (PACK, VERIFY, BACKUP_TRY) and jobs[name] if has_age else name in CONTINUOUS_JOBS):
             raise ValueError(
-                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or pack with the "
-                "age by which it has removed history, as in pack=9d"
+                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or pack, verify or "
+                "backup-try with the age at which it is late, as in pack=9d"
             )
     return jobs

@@ -285,6 +285,17 @@ groups:
           summary: The {{ $labels.task }} job of {{ $labels.job }} has never succeeded.
           runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
 
+      - alert: RaftStorageJobFails
+        # Use the maximum, because a verification may have found corrupt data on only one node.
+        expr: |
+          max by (namespace, job, task) (raftstorage_node_job_failing) == 1
+            unless on (namespace, job) raftstorage_node_awaits_restore == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} has found a problem, or is late.
+          runbook: docs/operations/alerts.md#raftstoragejobfails
+
       - alert: RaftStorageCopyOverdue
         # Use the minimum, because a lagging node may not know about the latest backup.
         expr: min by (namespace, job, database, copy) (raftstorage_copy_overdue) == 1

@@ -52,5 +52,13 @@ spec:
 {{- $pause := include "raftstorage.longestPause" (.Values.pack.schedule | default "0 3 * * *") }}
 {{- $jobs = append $jobs (printf "pack=%ds" (add (mul (add1 (int .Values.pack.days)) 86400) (int $pause))) }}
 {{- end }}
+{{- /* The next jobs are late after their longest pause, plus the time that a run may take. */}}
+{{- with dig "schedule" "0 4 * * 6" (.Values.verify | default dict) }}
+{{- $jobs = append $jobs (printf "verify=%ds" (add 86400 (include "raftstorage.longestPause" .))) }}
+{{- end }}
+{{- with and (include "raftstorage.backupEnabled" .) (dig "trial" "schedule" "0 4 * * 0" (.Values.backup | default dict)) }}
+{{- $limit := dig "trial" "activeDeadlineSeconds" 0 $.Values.backup | default 86400 | int64 }}
+{{- $jobs = append $jobs (printf "backup-try=%ds" (add $limit (include "raftstorage.longestPause" .))) }}
+{{- end }}
 {{- join "," $jobs }}
 {{- end }}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftstorage.node.diagnostics.backups import is_usable_backup
+from raftstorage.node.diagnostics.backups import is_saved_by_job
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.options import NodeOptions
 from raftstorage.proto.admin_pb2 import Installation
@@ -12,11 +12,12 @@ from raftstorage.proto.settings.upkeep import BACKUP, FOLLOW, OFFLOAD, parse_sep
 def describe_installation(options: NodeOptions, databases: Databases, *, follows: bool) -> Installation:
     """Return the node's part of a status response. `follows` is true if the node has --follow. Thread-safe."""
     separate = parse_separate_jobs(options.separate_job)
-    jobs = {*separate, *[FOLLOW] * follows}
+    tier = databases.default.tier.cluster_state
+    jobs = {*separate, *[FOLLOW] * follows, *[OFFLOAD] * bool(tier.epoch)}
     unsaved = _list_unsaved(databases) if BACKUP in jobs else []
     has_succeeded = {
         BACKUP: not unsaved,
-        OFFLOAD: databases.default.tier.cluster_state.complete > 0,
+        OFFLOAD: tier.complete > 0,
         FOLLOW: any(each.site_role.heard for each in list(databases.engines.values())),
     }
     return Installation(
@@ -29,16 +30,15 @@ def describe_installation(options: NodeOptions, databases: Databases, *, follows
 
 
 def _list_unsaved(databases: Databases) -> list[str]:
-    """Return the names of the writable databases that no recurring backup has saved.
+    """Return the names of the databases that the backup job has not saved, except for fenced databases.
 
-    A backup that was made once by hand declares no interval, and so does not hide a job that fails. Once the job
-    has saved any database, an empty database can wait for its next run.
+    Once the job has saved any database, an empty database can wait for its next run.
     """
     unsaved, is_any_saved, rows = {}, False, databases.catalog.rows
     for number, engine in list(databases.engines.items()):  # copy atomically: the event loop may add a database
         subscribers = list(engine.subscriptions.by_name.values())
-        if any(each.interval and is_usable_backup(each, engine.last_tid) for each in subscribers):
+        if is_saved_by_job(subscribers, engine.last_tid):
             is_any_saved = True
-        elif number in rows and not (engine.site_role.following or engine.site_role.stopped):
+        elif number in rows and not engine.site_role.stopped:
             unsaved[rows[number].name] = any(engine.last_tid)
     return sorted(name for name, has_data in unsaved.items() if has_data or not is_any_saved)

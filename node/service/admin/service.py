@@ -159,6 +159,7 @@ class StatusSources:
         clock: How the node's clock compares with those of the other voters.
         upkeep: The settings and the state of the upkeep jobs.
         installation: How the node was installed, and the jobs that run elsewhere.
+        on_verified: Receives a verified database's number, the last report, and whether the caller is a tenant.
     """
 
     connected: Callable[[int], bool] = lambda node: False
@@ -177,6 +178,7 @@ class StatusSources:
     certificate: Callable[[], pb.Validity | None] = lambda: None
     upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
     installation: Callable[[], pb.Installation | None] = lambda: None
+    on_verified: Callable[[int, pb.VerifyReport, bool], None] = lambda number, report, is_tenant: None
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -331,6 +333,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         try:
             async for report in self._verifier.reports(self._driver.databases.engines[row.number], request):
                 report.database = row.name
+                if report.done:
+                    self._sources.on_verified(row.number, report, CALLER.get().is_scoped)
                 yield report
         except AdminError as error:
             await context.abort(error.code, str(error))

@@ -608,6 +608,21 @@ tests:
               summary: The offload job of objects has never succeeded.
               runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
 
+  - name: a verification has found corrupt data on one node
+    interval: 5m
+    input_series:
+      - {series: 'raftstorage_node_job_failing{job="objects", instance="a", task="verify"}', values: '1x15'}
+      - {series: 'raftstorage_node_job_failing{job="objects", instance="b", task="verify"}', values: '0x15'}
+    alert_rule_test:
+      - {alertname: RaftStorageJobFails, eval_time: 55m, exp_alerts: []}
+      - alertname: RaftStorageJobFails
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: objects, task: verify}
+            exp_annotations:
+              summary: The verify job of objects has found a problem, or is late.
+              runbook: docs/operations/alerts.md#raftstoragejobfails
+
   - name: one client's certificate of a year ends in ten days, and another client's certificate lasts only ten days
     interval: 5m
     input_series:

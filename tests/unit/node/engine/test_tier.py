@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from raftstorage.node.engine.schema import OFFLOADED_FORMAT
 from raftstorage.node.engine.tier import FENCED
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import FIRST_PASS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import DEFAULT_FOLDER, MAX_MARKED_BLOBS, BlobKey
 
@@ -69,6 +73,14 @@ def test_only_the_current_epoch_can_mark(engine: StoreEngine) -> None:
     )
     assert [each.rejection for each in outcomes] == ["", FENCED, FENCED, "", FENCED, FENCED, FENCED]
     assert load(engine) == DATA and engine.tier.cluster_state.location == "later"
+
+
+@pytest.mark.parametrize(("level", "counts"), [(FIRST_PASS_LEVEL - 1, True), (FIRST_PASS_LEVEL, False)])
+def test_the_first_epoch_counts_as_a_pass_only_while_older_nodes_count_it(level: int, counts: bool) -> None:
+    engine = MemoryEngine()
+    membership = replace(Membership.initial({1: "a:1"}), level=level).encode()
+    engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, membership))
+    assert bool(prepare(engine).tier.cluster_state.complete) == counts
 
 
 def test_a_halt_is_accepted_from_any_epoch_and_lasts_until_the_next_epoch() -> None:

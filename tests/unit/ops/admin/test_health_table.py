@@ -22,6 +22,7 @@ from raftstorage.client.cluster.times import copy_periods
 from raftstorage.node.diagnostics import backups
 from raftstorage.node.node import Node
 from raftstorage.ops.cli import app
+from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.periods import WrongPeriod
 from raftstorage.proto.tids import Z64, timestamp_tid
@@ -149,6 +150,45 @@ def hold_pack(site: Site) -> None:
     admin.pack(cluster, timestamp_tid(now), None, now=now + 3600)
 
 
+def back_up_as_tenant(site: Site) -> None:
+    """Mock the owner that a tenant's certificate gives its subscription."""
+    name = back_up(site)
+    site.hosting.nodes.nodes[1].driver.engine.subscriptions.by_name[name].owner.scoped = True
+
+
+def try_backup(site: Site) -> None:
+    back_up(site)
+    run("backup", "try", site.directory / "backup", "--from", site.hosting.addresses, "--all")
+
+
+def verify(site: Site) -> None:
+    add_data(site)
+    run("verify", "--addresses", site.hosting.addresses)
+
+
+def verify_corrupt_data(site: Site) -> None:
+    add_data(site)
+    nodes = site.hosting.nodes
+    nodes.call(lambda: nodes.nodes[1].driver.engine.state.store.write([("pages", b"key", b"no checksum")]))
+    run("verify", "--addresses", site.hosting.addresses, status=1)
+
+
+def begin_offloading(site: Site) -> tuple[TierCluster, Epoch]:
+    """Begin an epoch, as an offloader does before it copies anything."""
+    tier = TierCluster(site.cluster())
+    return tier, tier.begin(1, "s3://blobs")
+
+
+def finish_offloading(site: Site, problem: str = "") -> None:
+    tier, epoch = begin_offloading(site)
+    tier.report(epoch, complete=True, problem=problem)
+
+
+def halt_blob_store(site: Site) -> None:
+    finish_offloading(site)
+    TierCluster(site.cluster()).report_halt("another cluster has used the store")
+
+
 class Row(NamedTuple):
     """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix."""
 
@@ -195,7 +235,9 @@ TABLE = {
     "chart's backup never ran": Row(
         BACKUP | CHART, add_data, "degraded", "kubectl logs -n db .*=objects,.*component=backup", "NoBackup"
     ),
-    "only a backup by hand": Row(BACKUP, lambda site: back_up(site, ()), "degraded", "never saved", ""),
+    "only a backup by hand": Row(BACKUP, lambda site: back_up(site, ()), "degraded", "never saved", "NoBackup"),
+    "only a tenant's backup": Row(BACKUP, back_up_as_tenant, "degraded", "never saved", "NoBackup"),
+    "secondary's backup never ran": Row(BACKUP, follow_nothing, "degraded", "never saved", "SiteBehind"),
     "undeclared backup saves nothing": Row({}, begin_backup, "degraded", "not saved anything", "NoBackup"),
     "backup omits a database": Row(BACKUP, add_unsaved_database, "degraded", "the database shop", "NoBackup"),
     "nodes' backup fails": Row({}, fail_nodes_backup, "degraded", "backup job failed", "NoBackup UpkeepFails"),
@@ -205,13 +247,29 @@ TABLE = {
     "offloader never ran": Row(
         {"separate_job": ["offload"]}, do_nothing, "degraded", "offload job has never", "JobNeverSucceeded"
     ),
+    "offloader dies in its first pass": Row(
+        {}, begin_offloading, "degraded", "offload job has never", "JobNeverSucceeded"
+    ),
+    "offloader works": Row(NO_BACKUP | {"separate_job": ["offload"]}, finish_offloading, "healthy", "", ""),
+    "offloader fails": Row(
+        {}, partial(finish_offloading, problem="no access"), "degraded", "no access", "JobFails"
+    ),
+    "blob store is halted": Row({}, halt_blob_store, "degraded", "is halted.*blobs adopt", "BlobStoreHalted"),
+    "verify finds corruption": Row(NO_BACKUP, verify_corrupt_data, "degraded", "found corrupt data", "JobFails"),
+    "separate verify works": Row(NO_BACKUP | {"separate_job": ["verify=1d"]}, verify, "healthy", "", ""),
+    "chart's verify never ran": Row(
+        CHART | {"separate_job": ["verify=0.001s"]}, do_nothing, "degraded", "component=verify", "JobFails"
+    ),
+    "test restore works": Row({"separate_job": ["backup-try=1d"]}, try_backup, "healthy", "", ""),
+    "test restore never ran": Row(
+        {"separate_job": ["backup-try=0.001s"]}, back_up, "degraded", "raftstorage backup try runs", "JobFails"
+    ),
     "replicator never ran": Row(
         {"separate_job": ["follow"]}, do_nothing, "degraded", "follow job has never", "JobNeverSucceeded"
     ),
     "replicator is behind": Row({}, follow_nothing, "degraded", "not caught up", "SiteBehind"),
-    # Only Kubernetes' own metrics show that a CronJob fails.
     "separate pack never ran": Row(
-        NO_BACKUP | {"separate_job": ["pack=0.001s"]}, add_data, "degraded", "pack job has not removed", ""
+        NO_BACKUP | {"separate_job": ["pack=0.001s"]}, add_data, "degraded", "pack job has not removed", "JobFails"
     ),
     "separate pack works": Row(NO_BACKUP | {"separate_job": ["pack=0.001s"]}, pack, "healthy", "", ""),
 }

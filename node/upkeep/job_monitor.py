@@ -1,0 +1,111 @@
+"""Decides which jobs fail, from what they leave behind on this node and in the databases."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+
+from raftstorage.node.diagnostics.backups import is_saved_by_job
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.diagnostics.upkeep import format_names
+from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.types import EngineError
+from raftstorage.node.options import NodeOptions
+from raftstorage.node.upkeep.facts import list_unpacked
+from raftstorage.proto.admin_pb2 import VerifyReport
+from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, VERIFY, parse_separate_jobs
+from raftstorage.proto.util.text import format_duration
+
+#: How often the history is read for the metrics.
+PACK_CHECK_SECONDS = 300.0
+
+
+class JobMonitor:
+    """Watches the offloader, verifications, and the separate pack and test restore.
+
+    A verification leaves no record in the log, so the node forgets verifications when it restarts. `now` returns
+    the cluster's time. `is_failing` is thread-safe; everything else needs the event loop.
+    """
+
+    def __init__(
+        self, options: NodeOptions, databases: Databases, now: Callable[[], float], is_leader: Callable[[], bool]
+    ) -> None:
+        self._ages = parse_separate_jobs(options.separate_job)
+        self._adviser = Adviser(options.helm_release)
+        self._databases = databases
+        self._now = now
+        self._is_leader = is_leader
+        self._started_at = self._verified_at = time.monotonic()
+        #: By database number, the tid as of which a verification has found corrupt data.
+        self._corrupt: dict[int, bytes] = {}
+        self._unpacked: list[str] = []
+
+    async def run(self) -> None:
+        """Keep the pack's metric current on the leader. On other nodes, a snapshot may be replacing the store."""
+        while PACK in self._ages:
+            if self._is_leader():
+                with suppress(EngineError):  # corrupt data is for a verification to report
+                    self.find_unpacked()
+            else:
+                self._unpacked = []
+            await asyncio.sleep(PACK_CHECK_SECONDS)
+
+    def find_unpacked(self) -> list[str]:
+        """Return the names of the databases with history that the separate pack should have removed."""
+        if age := self._ages.get(PACK):
+            self._unpacked = list_unpacked(self._databases, self._now(), 0, age)
+        return self._unpacked
+
+    def record_verification(self, number: int, report: VerifyReport, is_tenant: bool) -> None:
+        """Record the last report of a verification of the database `number`."""
+        if not is_tenant:
+            self._verified_at = time.monotonic()
+        if report.tid >= self._corrupt.get(number, b""):  # an earlier state may not include the corrupt data
+            self._corrupt.pop(number, None)
+            if not report.digest:
+                self._corrupt[number] = report.tid
+
+    def is_failing(self, job: str) -> bool:
+        tier = self._databases.default.tier.cluster_state
+        has_failed = {
+            OFFLOAD: tier.problem and not tier.halted,
+            PACK: self._unpacked,
+            VERIFY: self._list_corrupt(),
+        }
+        return bool(has_failed.get(job)) or self._is_late(job)
+
+    def list_problems(self) -> Iterator[str]:
+        """Describe corrupt data, and on the leader also the jobs that are late."""
+        if names := self._list_corrupt():
+            yield format_problem(
+                f"the last verification found corrupt data in {format_names(names)}",
+                "run raftstorage verify --all, and follow its advice",
+            )
+        for job in filter(self._is_late, (VERIFY, BACKUP_TRY) if self._is_leader() else ()):
+            text = f"the {job} job has not finished for more than {format_duration(self._ages[job])}"
+            yield format_problem(text, self._adviser.check_job_log(job))
+
+    def _list_corrupt(self) -> list[str]:
+        rows = map(self._databases.catalog.rows.get, list(self._corrupt))
+        return sorted(row.name for row in rows if row is not None)
+
+    def _is_late(self, job: str) -> bool:
+        if job not in (VERIFY, BACKUP_TRY) or job not in self._ages:
+            return False
+        waited = time.monotonic() - self._verified_at if job == VERIFY else self._find_test_restore_age()
+        return waited > self._ages[job]
+
+    def _find_test_restore_age(self) -> float:
+        """Return the seconds since the last test restore or else the node's start, or 0 if no backup has data."""
+        times = [
+            each.tried / 1000
+            for engine in list(self._databases.engines.values())
+            for each in list(engine.subscriptions.by_name.values())
+            if any(each.tid) and is_saved_by_job([each], engine.last_tid)
+        ]
+        if not times:
+            return 0.0
+        return self._now() - max(times) if any(times) else time.monotonic() - self._started_at

@@ -1,0 +1,70 @@
+"""The passage of time in JobMonitor. tests/unit/ops/admin/test_health_table.py has the states of real nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from raftstorage.node.options import NodeOptions
+from raftstorage.node.upkeep import job_monitor
+from raftstorage.node.upkeep.job_monitor import JobMonitor
+from raftstorage.proto.admin_pb2 import VerifyReport
+from raftstorage.proto.storage_pb2 import Subscription, TierState
+
+DAY = 86_400
+EARLY, LATE = b"0" * 8, b"1" * 8
+
+
+class Mocks:
+    """A mock clock, and a mock database with a backup, for a monitor whose jobs are late after eight days."""
+
+    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = 100 * DAY
+        monkeypatch.setattr(job_monitor, "time", SimpleNamespace(monotonic=lambda: self.now))
+        self.backup = Subscription(name="backup", tid=LATE, interval=3600)
+        engine = SimpleNamespace(
+            last_tid=LATE,
+            subscriptions=SimpleNamespace(by_name={"backup": self.backup}),
+            tier=SimpleNamespace(cluster_state=TierState()),
+        )
+        self.rows = {0: SimpleNamespace(name="shop")}
+        databases: Any = SimpleNamespace(
+            default=engine, engines={0: engine}, catalog=SimpleNamespace(rows=self.rows)
+        )
+        options = NodeOptions(1, directory, {1: "127.0.0.1:7441"}, separate_job=["verify=8d", "backup-try=8d"])
+        self.monitor = JobMonitor(options, databases, lambda: self.now, lambda: True)
+
+    def verify(self, tid: bytes = LATE, digest: bytes = b"intact", is_tenant: bool = False) -> bool:
+        """Record a verification, and return whether the job fails afterwards."""
+        self.monitor.record_verification(0, VerifyReport(tid=tid, digest=digest), is_tenant)
+        return self.monitor.is_failing("verify")
+
+
+@pytest.fixture
+def mocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mocks:
+    return Mocks(tmp_path, monkeypatch)
+
+
+def test_only_an_operators_verification_counts_for_the_job(mocks: Mocks) -> None:
+    mocks.now += 9 * DAY
+    assert [mocks.verify(is_tenant=True), mocks.verify()] == [True, False]
+
+
+def test_corruption_is_reported_until_that_state_verifies_or_the_database_is_dropped(mocks: Mocks) -> None:
+    assert [mocks.verify(digest=b""), mocks.verify(EARLY), mocks.verify()] == [True, True, False]
+    assert mocks.verify(digest=b"")
+    mocks.rows.clear()
+    assert not mocks.monitor.is_failing("verify")
+
+
+@pytest.mark.parametrize(
+    ("uptime_days", "tried_days_ago", "is_late"), [(7, None, False), (9, None, True), (30, 7, False), (0, 9, True)]
+)
+def test_when_a_test_restore_is_late(
+    mocks: Mocks, uptime_days: int, tried_days_ago: int | None, is_late: bool
+) -> None:
+    mocks.now += uptime_days * DAY
+    mocks.backup.tried = 0 if tried_days_ago is None else (mocks.now - tried_days_ago * DAY) * 1000
+    assert mocks.monitor.is_failing("backup-try") == is_late
