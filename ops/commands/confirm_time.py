@@ -24,6 +24,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result, prompt
 from raftstorage.proto import CONFIRMED_TIME_LEVEL
 from raftstorage.proto.addresses import is_embedded, join_database, split_database
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.settings.retention import Retention, parse_retention
 from raftstorage.proto.storage_pb2 import ConfirmTime
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
@@ -48,7 +49,8 @@ def confirm_time(
     """Confirm that the cluster's clock is right, so that packs, prunes and sweeps stop keeping extra history.
 
     The command first shows what the next pack and prune would then delete, which reads all records. It deletes
-    nothing itself. It covers all databases, unless the address names one. Restores by time are not affected.
+    nothing itself. It covers all databases, unless the address names one other than the default database.
+    Restores by time are not affected.
     """
     settings = {} if is_embedded(addresses) else _read_settings(addresses, timeout)
     if days is None and "pack-days" in settings:
@@ -72,6 +74,11 @@ def confirm_time(
     if dry_run:
         print_result("dry run: the time was not confirmed", fields, as_json)
         raise typer.Exit(max(each.exit_code for each in outcomes.values()))
+    if yes and (failed := [title for title, each in outcomes.items() if each.exit_code]):
+        raise CommandError(
+            f"the time was not confirmed, because the preview of the {failed[0]} failed. Correct that, or omit "
+            "--yes to decide without the preview"
+        )
     question = f"Is it {format_tid_time(timestamp_tid(time.time()))} now, by another clock? Type yes to confirm: "
     if not yes and prompt(question).lower() not in ("y", "yes"):
         raise CommandError("nothing was changed")
@@ -92,9 +99,11 @@ def _read_settings(addresses: str, timeout: float) -> Mapping[str, str]:
 
 
 def _list_databases(addresses: str, timeout: float) -> list[str]:
-    if is_embedded(addresses) or split_database(addresses)[1]:
+    """Return the databases that the confirmation affects. The default database holds the cluster's trusted time."""
+    nodes, name = split_database(addresses)
+    if is_embedded(addresses) or not is_default_name(name):
         return [addresses]
-    return [join_database(addresses, name) for name in list_names(addresses, timeout)]
+    return [join_database(nodes, each) for each in list_names(nodes, timeout)]
 
 
 def _run_preview(title: str, preview: Callable[[], Outcome], as_json: bool) -> Outcome:

@@ -1,0 +1,33 @@
+"""`confirm-time` changes nothing for which it has shown no preview."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from raftstorage.client.cluster.catalog import Catalog
+
+from tests.support.in_process import Nodes
+from tests.support.ledger import run
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    with closing(Nodes(tmp_path / "nodes", count=1)) as nodes:
+        nodes.wait_for_features()
+        yield nodes
+
+
+def test_the_preview_covers_all_databases_if_the_trusted_time_changes(nodes: Nodes) -> None:
+    Catalog(nodes.addresses).create("shop")
+    for suffix, previews in ("", 2), ("/1", 2), ("/shop", 1):
+        shown = run("confirm-time", nodes.addresses + suffix, "--days", 7, "--dry-run")
+        assert shown.count("the next pack of") == previews
+
+
+def test_a_failed_preview_needs_the_decision_of_an_operator(nodes: Nodes, tmp_path: Path) -> None:
+    shown = run("confirm-time", nodes.addresses, "--backup", tmp_path / "lost", "--keep", "7d", "--yes", status=1)
+    assert "the time was not confirmed" in shown
+    assert not nodes.nodes[1].driver.databases.default.state.periods.confirmed_at
