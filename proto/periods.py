@@ -54,6 +54,10 @@ class WrongPeriod(NamedTuple):
     def has_size(self) -> bool:
         return max(self.early, self.late) < UNKNOWN_ERROR
 
+    @property
+    def is_step_forwards(self) -> bool:
+        return self.has_size and not self.late
+
     def has_time(self, tid: bytes) -> bool:
         return self.start < tid <= self.end
 
@@ -71,14 +75,15 @@ class AmbiguousTime(ValueError):
 def find_cutoff(requested: bytes, periods: Iterable[WrongPeriod], confirmed_at: float) -> bytes:
     """Return the tid up to which a pack or prune may delete for a time: that time, less its possible error.
 
-    Each period moves the cutoff once, and only until the cutoff has passed its end.
+    Each period moves the cutoff once, and only until the cutoff has passed its end. A slow clock may be corrected
+    in several steps, so the adjacent steps that follow count too.
     """
-    cutoff = requested
-    for period in sorted(list_unconfirmed(periods, confirmed_at), key=lambda each: each.end, reverse=True):
-        if period.has_time(cutoff):
+    cutoff, periods = requested, list_unconfirmed(periods, confirmed_at)
+    steps = [each for each in _list_adjacent(requested, periods) if each.is_step_forwards]
+    for period in sorted(periods, key=lambda each: each.end, reverse=True):
+        if period.has_time(cutoff) or (period in steps and cutoff <= period.end):
             # After a step forwards, the clock from which `requested` was derived may be the one that is wrong.
-            is_step_forwards = period.has_size and not period.late
-            cutoff = max(_shift(cutoff, -period.early), Z64 if is_step_forwards else period.start)
+            cutoff = max(_shift(cutoff, -period.early), Z64 if period.is_step_forwards else period.start)
     return cutoff
 
 
@@ -143,11 +148,17 @@ def time_to_tid(
 
 def _find_doubt(requested: bytes, periods: Periods) -> WrongPeriod | None:
     """Return the periods at a time as one. A clock may be set in several steps, so adjacent errors count too."""
+    near = _list_adjacent(requested, periods)
+    return _add_up(near) if near else None
+
+
+def _list_adjacent(requested: bytes, periods: Periods) -> list[WrongPeriod]:
+    """Return the periods at a time, and a limited chain of adjacent periods of known size."""
     near = [each for each in periods if each.has_time(requested)]
     for _ in range(MAX_CHAINED_PERIODS if near else 0):
         doubt = _add_up(near)
         near += [each for each in periods if each.has_size and each.touches(doubt) and each not in near]
-    return _add_up(near) if near else None
+    return near
 
 
 def _add_up(periods: Sequence[WrongPeriod]) -> WrongPeriod:

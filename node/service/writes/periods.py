@@ -20,6 +20,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.proto import PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.periods import MAX_CHAINED_PERIODS
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -62,6 +63,14 @@ class _Check(NamedTuple):
 
 def _is_overruled_drift(check: _Check, seconds: float) -> bool:
     return check.report.is_confirmed and abs(seconds) <= MAX_OVERRULED_DRIFT_SECONDS
+
+
+def _is_caused_by(step: pb.PeriodsCommand.Step, last: bytes, now: float) -> bool:
+    """Return whether the latest step explains why `last` is ahead of the clock. The step may be months old."""
+    if step.seconds >= 0 or not step.period.HasField("error"):
+        return False
+    latest = min(tid_to_seconds(step.period.end), now + step.period.error.late_seconds)
+    return tid_to_seconds(last) <= latest + MAX_CLOCK_SKEW_SECONDS
 
 
 class PeriodRecorder:
@@ -134,8 +143,9 @@ class PeriodRecorder:
         if is_return:
             self._cancel_step(command, now)
             return
-        size = ceil(abs(seconds))
+        size, earlier = ceil(abs(seconds)), pb.WrongPeriod()
         if step.HasField("period"):
+            earlier.CopyFrom(step.period)
             command.ended.periods.append(step.period)
             if seconds > 0 and step.seconds > 0 and step.period.start >= previous.since:
                 size += step.period.error.early_seconds  # the new period replaces the one that it contains
@@ -144,9 +154,12 @@ class PeriodRecorder:
         if seconds > 0 and not previous.report.is_confirmed:
             step.period.start, step.period.end = previous.since, max(check.last, timestamp_tid(now))
             step.period.error.early_seconds = size
-        elif seconds < 0 and check.last != previous.since:
+        elif seconds < 0 and (check.last != previous.since or earlier.error.late_seconds):
             start = self._find_start(check, now, -seconds, previous.since)
             step.period.start, step.period.end = start, max(check.last, timestamp_tid(before))
+            if start <= earlier.start or step.period.end <= earlier.end:
+                # Of two nested periods, only the larger error may be stored, so it must include the other error.
+                size += min(earlier.error.late_seconds, MAX_CHAINED_PERIODS * size)
             step.period.error.early_seconds = step.period.error.late_seconds = size
         if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
             command.ended.periods.extend([step.period] if step.HasField("period") else [])
@@ -169,10 +182,13 @@ class PeriodRecorder:
             if not current.tid:
                 log.warning("the last transaction is dated %s, which is ahead of the clock", format_tid_time(last))
                 current.tid, period.start = last, last
-                if command.step.seconds < 0 and command.step.period.HasField("error"):  # the step has the start
+                if _is_caused_by(command.step, last, now):  # the step has the start
                     period.error.CopyFrom(command.step.period.error)
                 else:
                     period.start = self._find_start(check, now, tid_to_seconds(last) - now, last)
+            elif period.HasField("error") and not _is_caused_by(command.step, last, now):
+                period.ClearField("error")
+                period.start = min(period.start, self._find_start(check, now, tid_to_seconds(last) - now, last))
             if last > period.end:
                 period.end = max(last, timestamp_tid(tid_to_seconds(last) + MAX_CLOCK_SKEW_SECONDS))
         elif current.tid and last <= timestamp_tid(now):

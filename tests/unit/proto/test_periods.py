@@ -50,7 +50,7 @@ def test_a_period_moves_a_cutoff_by_its_size(period: WrongPeriod, confirmed_at: 
 def test_a_chain_from_an_older_release_ends_although_the_steps_go_on() -> None:
     periods = [WrongPeriod(Z64, at(10 * DAY)), *list_nightly_steps(11, 30)]
     assert find_cutoff(at(9 * DAY), periods, 0) == Z64
-    assert find_cutoff(at(23 * DAY), periods, 0) >= at(20 * DAY)
+    assert find_cutoff(at(23 * DAY), periods, 0) >= at(17 * DAY)
 
 
 def test_years_of_nightly_steps_keep_recent_doubts_small() -> None:
@@ -60,8 +60,8 @@ def test_years_of_nightly_steps_keep_recent_doubts_small() -> None:
     assert len(periods) == MAX_PERIODS
     assert merge_periods((*periods, *list_nightly_steps(0, 400))) == periods  # a replicator adds them again
     assert decode_periods(encode_periods(periods)) == periods
-    assert find_cutoff(at(393 * DAY), periods, 0) >= at(390 * DAY)
-    assert find_cutoff(at(200 * DAY), periods, 0) >= at(180 * DAY)
+    assert find_cutoff(at(393 * DAY), periods, 0) >= at(387 * DAY)
+    assert find_cutoff(at(200 * DAY), periods, 0) >= at(165 * DAY)
 
 
 @pytest.mark.parametrize(("seconds", "is_refused"), [(-61, False), (-59, True), (119, True), (121, False)])

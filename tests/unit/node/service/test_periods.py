@@ -14,7 +14,14 @@ from raftstorage.node.engine.periods import apply_periods, list_periods
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.periods import AmbiguousTime, Periods, decode_periods, time_to_tid, update_periods
+from raftstorage.proto.periods import (
+    AmbiguousTime,
+    Periods,
+    decode_periods,
+    find_cutoff,
+    time_to_tid,
+    update_periods,
+)
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
 
 START, INTERVAL, HOUR = 1_800_000_000.0, 600, 3600
@@ -193,3 +200,41 @@ def test_a_clock_that_is_wrong_several_times(seed: int) -> None:
             for _ in range(2):
                 node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.7)
         node.list_refused()
+
+
+def check_times_and_cutoffs(node: MockNode) -> None:
+    """Check that no restore selects a wrong transaction, and that no pack deletes a later one."""
+    node.list_refused()
+    for periods in decode_periods(list_periods(node.state)), node.backup:
+        for asked in range(int(START) + INTERVAL * 3 // 2, int(node.real), INTERVAL):
+            cutoff = find_cutoff(timestamp_tid(asked), periods, 0.0)
+            assert bisect_right(node.tids, cutoff) <= bisect_right(node.times, asked), (asked - START) / HOUR
+
+
+@pytest.mark.parametrize("hours_between", [0, 5])
+@pytest.mark.parametrize("error", [8 * HOUR, -8 * HOUR, -START])
+def test_a_small_step_does_not_give_its_size_to_a_later_fault(error: float, hours_between: int) -> None:
+    node = MockNode(120)
+    node.run(5)
+    node.set_error(0)
+    node.run(hours_between)
+    node.set_error(error, restarts=True)
+    node.run(3)
+    node.set_error(0, restarts=True)
+    node.run(10)
+    check_times_and_cutoffs(node)
+
+
+@pytest.mark.parametrize(("commits", "hours"), [(False, 1), (True, 1), (True, 6)])
+@pytest.mark.parametrize("errors", [(4, 2), (4, 1), (4, 3), (6, 4, 2), (-4, -2), (-4, -1), (-6, -4, -2)])
+def test_the_steps_of_one_correction_add_up(errors: tuple[int, ...], commits: bool, hours: int) -> None:
+    node = MockNode(errors[0] * HOUR)
+    node.run(1)
+    node.run(7, commits=False)
+    node.run(1)
+    for error in errors[1:]:
+        node.set_error(error * HOUR)
+        node.run(hours, commits=commits)
+    node.set_error(0)
+    node.run(8)
+    check_times_and_cutoffs(node)
