@@ -99,7 +99,7 @@ def _read_settings(addresses: str, timeout: float) -> Mapping[str, str]:
 
 
 def _list_databases(addresses: str, timeout: float) -> list[str]:
-    """Return the databases that the confirmation affects. The default database holds the cluster's trusted time."""
+    """Return the affected databases. The default database holds the trusted time of the whole cluster."""
     nodes, name = split_database(addresses)
     if is_embedded(addresses) or not is_default_name(name):
         return [addresses]
