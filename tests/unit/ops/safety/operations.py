@@ -88,7 +88,7 @@ class BackupAndPrune(Backup, row="backup make --keep"):
 
     def check_done(self, name):
         super().check_done(name)
-        assert (1 in self.world.restorable(name)) == self.world.is_clock_behind
+        assert (1 in self.world.restorable(name)) == self.world.is_run_held_back
 
 
 class Prune(Operation, row="backup prune"):

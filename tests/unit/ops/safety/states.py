@@ -6,6 +6,7 @@ injects the faults. Faults are injected into files and requests.
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import threading
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -207,7 +209,7 @@ def leader_change(world):
 def wrong_clock(days, world):
     """A mock clock for the commands is wrong by `days`. The nodes and the stores have the right time."""
     yield
-    world.is_clock_behind = days < 0
+    world.is_clock_behind = world.is_run_held_back = days < 0
     clock = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + days * 86400})
     patch = world.enter_context(pytest.MonkeyPatch.context())
     run("pack", "--help")  # commands are imported on demand
@@ -217,6 +219,21 @@ def wrong_clock(days, world):
             and vars(module).get("time") is time
         ):
             patch.setattr(module, "time", clock)
+
+
+def node_clock_ahead(world):
+    """The only node's mock clock has jumped 400 days ahead. The commands and the stores have the right time."""
+    yield
+    world.is_run_held_back = True  # the run learns of the step, which moves its cutoff back
+    world.nodes.nodes[1]._clock.wall_clock = lambda: time.time() + 400 * 86400
+
+
+def slow_store_clock(world):
+    """The store has dated the backup's existing files two minutes too early. New files get the right time."""
+    yield
+    world.is_clock_behind = True
+    for path in Path(world.backup).rglob("*"):
+        os.utime(path, (dated := path.stat().st_mtime - 120, dated))
 
 
 #: The keys are the columns of the table.
@@ -241,4 +258,6 @@ STATES = {
     "failover": State(failed_over),
     "encrypted": State(ordinary, set_up=encrypt_backup),
     "repeated": State(ordinary, repeats=True),
+    "node-clock": State(node_clock_ahead),
+    "store-clock": State(slow_store_clock),
 }

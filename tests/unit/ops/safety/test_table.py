@@ -33,37 +33,37 @@ from tests.unit.ops.safety.states import STATES
 from tests.unit.ops.safety.world import NAMES, World
 
 TABLE = """
-                       | ordinary filling copying inherited diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind reused failover encrypted repeated
-backup make            | +        +       +       +         +-       +        +         +       +      +       +s      +    +      +      +     +      +      +-       +         +
-backup make --keep     | +        +       +       +         s-       +        +         +       +      +       +s      +    +      +      +     +      +      s-       +         +
-backup prune           | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
-backup prune --keep=7d | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
-backup try             | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
-unsubscribe            | +        +       +       -         +        +        -         +       +      +       +       +    +      +      +     +      +      -        +         =
-restore --dir          | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         =
-restore --all          | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +
-follow                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
-import                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
-import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -      -      -        -         -
-export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
-recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
-restore --in-place     | +        -       -       -         +        +        -         -       -      +       -       +    +      +      +     +      +      +        +         +
-revert                 | +        -       -       -         +        +        -         -       -      -       -       +    +      +      +     +      +      +        +         +
-undo                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      +     +      +      +        +         =
-shell                  | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
-shell --read-only      | +        +       +       +         +        +        +         -       -      +       -       +    +      +      +     +      +      +        +         +
-pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
-pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
-pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +
-pack --scheduled       | +        +       +       +         +        +        +         +       +      +       +       +    +      +      -     +      +      +        +         +
-database drop          | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
-end-copy               | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
-promote                | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
-promote --force        | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
-promote --all          | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =
-blobs offload          | +        +       +       +         +        +        +         +       +      +       +       +    -      +      +     +      +      +        +         +
-blobs repair           | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +
-blobs adopt            | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +
+                       | ordinary filling copying inherited diverged in-place secondary corrupt packed missing damaged lost locked leader ahead behind reused failover encrypted repeated node-clock store-clock
+backup make            | +        +       +       +         +-       +        +         +       +      +       +s      +    +      +      +     +      +      +-       +         +        +          +
+backup make --keep     | +        +       +       +         s-       +        +         +       +      +       +s      +    +      +      +     +      +      s-       +         +        +          +
+backup prune           | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +        +          +
+backup prune --keep=7d | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +        +          +
+backup try             | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +        +          +
+unsubscribe            | +        +       +       -         +        +        -         +       +      +       +       +    +      +      +     +      +      -        +         =        +          +
+restore --dir          | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         =        +          +
+restore --all          | +        +       +       +         +        +        +         -       -      +-      +-      +    +      +      +     +      +      +        +         +        +          +
+follow                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +        +          +
+import                 | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +        +          +
+import --to            | -        -       -       -         -        -        -         -       -      -       -       -    -      -      -     -      -      -        -         -        -          -
+export                 | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +        +          +
+recover                | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +        +          +
+restore --in-place     | +        -       -       -         +        +        -         -       -      +       -       +    +      +      +     +      +      +        +         +        +          +
+revert                 | +        -       -       -         +        +        -         -       -      -       -       +    +      +      +     +      +      +        +         +        +          +
+undo                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      +     +      +      +        +         =        +          +
+shell                  | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +        +          +
+shell --read-only      | +        +       +       +         +        +        +         -       -      +       -       +    +      +      +     +      +      +        +         +        +          +
+pack                   | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +        +          +
+pack --days=7          | +        -       -       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +        +          +
+pack --no-collect      | +        +       +       -         +        +        -         +       +      +       +       +    +      +      -     +      +      +        +         +        +          +
+pack --scheduled       | +        +       +       +         +        +        +         +       +      +       +       +    +      +      -     +      +      +        +         +        +          +
+database drop          | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =        +          +
+end-copy               | +        -       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +        +          +
+promote                | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =        +          +
+promote --force        | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =        +          +
+promote --all          | +        -       -       -         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         =        +          +
+blobs offload          | +        +       +       +         +        +        +         +       +      +       +       +    -      +      +     +      +      +        +         +        +          +
+blobs repair           | +        +       +       +         +        +        +         -       -      -       -       +    +      +      +     +      +      +        +         +        +          +
+blobs adopt            | +        +       +       +         +        +        +         +       +      +       +       +    +      +      +     +      +      +        +         +        +          +
 """  # noqa: E501
 #: The cells that run without --thorough.
 QUICK = {
@@ -83,6 +83,7 @@ QUICK = {
     ("promote --force", "inherited"),
     ("blobs adopt", "locked"),
     ("promote --all", "filling"),
+    ("shell --read-only", "reused"),
 }
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {

@@ -58,6 +58,7 @@ class World(ExitStack):
         output: A path that does not exist, for what an operation creates.
         needs_history: A damaged backup has no later point in time than version 1, so no prune may drop anything.
         is_clock_behind: By the clock of the commands, no history is old enough for a prune.
+        is_run_held_back: The same for the prune that follows a backup run.
         proxy: The `ObjectStore` in front of the bucket, or None.
     """
 
@@ -67,7 +68,7 @@ class World(ExitStack):
         self.backup, self.output = f"{stores}/backup", directory / "output"
         self.versions = {name: {} for name in NAMES}
         self.current, self.saved = {}, {}
-        self.needs_history = self.is_clock_behind = False
+        self.needs_history = self.is_clock_behind = self.is_run_held_back = False
 
     def start(self, count, set_up):
         self.nodes = self.start_cluster("primary", count)
