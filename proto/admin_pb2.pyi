@@ -267,7 +267,7 @@ class DatabasesReply(_message.Message):
     def __init__(self, databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., applied_index: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., leader_id: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., allows_fallback: _Optional[bool] = ..., initial_restore: _Optional[int] = ..., awaits_restore: _Optional[bool] = ...) -> None: ...
 
 class DatabaseStatus(_message.Message):
-    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "filled_to", "quota", "offloaded_bytes", "holds_writers", "contended", "held_jobs")
+    __slots__ = ("name", "id", "number", "last_tid", "objects", "bytes", "clients", "packed", "pack_wanted", "copies", "followed", "filled_to", "quota", "offloaded_bytes", "holds_writers", "contended", "renames", "named_at", "held_jobs")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
@@ -284,6 +284,8 @@ class DatabaseStatus(_message.Message):
     OFFLOADED_BYTES_FIELD_NUMBER: _ClassVar[int]
     HOLDS_WRITERS_FIELD_NUMBER: _ClassVar[int]
     CONTENDED_FIELD_NUMBER: _ClassVar[int]
+    RENAMES_FIELD_NUMBER: _ClassVar[int]
+    NAMED_AT_FIELD_NUMBER: _ClassVar[int]
     HELD_JOBS_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
@@ -301,8 +303,10 @@ class DatabaseStatus(_message.Message):
     offloaded_bytes: int
     holds_writers: bool
     contended: _containers.RepeatedCompositeFieldContainer[Contended]
+    renames: int
+    named_at: float
     held_jobs: _containers.RepeatedCompositeFieldContainer[HeldJob]
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., holds_writers: _Optional[bool] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., held_jobs: _Optional[_Iterable[_Union[HeldJob, _Mapping]]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., holds_writers: _Optional[bool] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., renames: _Optional[int] = ..., named_at: _Optional[float] = ..., held_jobs: _Optional[_Iterable[_Union[HeldJob, _Mapping]]] = ...) -> None: ...
 
 class HeldJob(_message.Message):
     __slots__ = ("job", "cause", "seconds", "subscriber")

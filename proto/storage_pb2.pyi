@@ -1651,7 +1651,7 @@ class Command(_message.Message):
     def __init__(self, commit: _Optional[_Union[CommitCommand, _Mapping]] = ..., allocate: _Optional[_Union[AllocateCommand, _Mapping]] = ..., fragment: _Optional[_Union[FragmentCommand, _Mapping]] = ..., pack: _Optional[_Union[PackCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., blob: _Optional[_Union[BlobCommand, _Mapping]] = ..., expire_uploads: _Optional[_Union[ExpireUploadsCommand, _Mapping]] = ..., marks: _Optional[_Union[MarksCommand, _Mapping]] = ..., blob_file: _Optional[_Union[BlobFileCommand, _Mapping]] = ..., subscribe: _Optional[_Union[SubscribeCommand, _Mapping]] = ..., stand: _Optional[_Union[StandCommand, _Mapping]] = ..., leader_id: _Optional[bytes] = ..., keep_garbage: _Optional[_Union[KeepGarbage, _Mapping]] = ..., set_filling: _Optional[_Union[SetFilling, _Mapping]] = ..., periods: _Optional[_Union[PeriodsCommand, _Mapping]] = ..., tier: _Optional[_Union[TierCommand, _Mapping]] = ..., joint: _Optional[_Union[JointCommand, _Mapping]] = ..., catalog: _Optional[_Union[CatalogCommand, _Mapping]] = ..., database: _Optional[int] = ...) -> None: ...
 
 class CatalogCommand(_message.Message):
-    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep", "initial_restore")
+    __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "upkeep", "initial_restore", "time")
     class Create(_message.Message):
         __slots__ = ("names", "ids", "if_missing", "quota")
         NAMES_FIELD_NUMBER: _ClassVar[int]
@@ -1691,6 +1691,7 @@ class CatalogCommand(_message.Message):
     SET_QUOTA_FIELD_NUMBER: _ClassVar[int]
     UPKEEP_FIELD_NUMBER: _ClassVar[int]
     INITIAL_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     create: CatalogCommand.Create
     rename: CatalogCommand.Rename
@@ -1698,7 +1699,8 @@ class CatalogCommand(_message.Message):
     set_quota: CatalogCommand.SetQuota
     upkeep: bytes
     initial_restore: InitialRestore
-    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ..., initial_restore: _Optional[_Union[InitialRestore, str]] = ...) -> None: ...
+    time: float
+    def __init__(self, request_id: _Optional[bytes] = ..., create: _Optional[_Union[CatalogCommand.Create, _Mapping]] = ..., rename: _Optional[_Union[CatalogCommand.Rename, _Mapping]] = ..., drop: _Optional[_Union[CatalogCommand.Drop, _Mapping]] = ..., set_quota: _Optional[_Union[CatalogCommand.SetQuota, _Mapping]] = ..., upkeep: _Optional[bytes] = ..., initial_restore: _Optional[_Union[InitialRestore, str]] = ..., time: _Optional[float] = ...) -> None: ...
 
 class PackCommand(_message.Message):
     __slots__ = ("pack_id", "tid", "collect", "since", "unless_marked", "closes_gap", "is_gap")

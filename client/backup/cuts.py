@@ -31,6 +31,7 @@ from .manifest import (
     encode_checksummed,
     read_checksummed,
 )
+from .name_record import NameRecord, decode_name_record
 from .stores import File, Missing, Store
 
 #: The number of most recent cuts that are never deleted.
@@ -54,6 +55,7 @@ class CutEntry(NamedTuple):
             that only the earlier backup has. Otherwise Z64.
         origin: `Manifest.origin`, which all sites of the database share. Empty if an older release wrote the cut.
         promoted: `Manifest.promoted`.
+        name_record: None if an older release wrote the cut, or ran on a node of the cluster.
     """
 
     id: str
@@ -65,6 +67,7 @@ class CutEntry(NamedTuple):
     since: bytes = Z64
     origin: str = ""
     promoted: int = 0
+    name_record: NameRecord | None = None
 
     def is_successor_of(self, earlier: CutEntry) -> bool:
         """Return whether both entries are of one database, whose id can differ between its sites."""
@@ -125,9 +128,9 @@ class Cut:
         return {each.id: each.name for each in self.databases}
 
     @property
-    def members(self) -> set[tuple[str, str, str]]:
-        """The id, name and backup of each database. A successor with the same members makes a cut obsolete."""
-        return {(each.id, each.name, each.backup) for each in self.databases}
+    def members(self) -> set[tuple[str, str, str, NameRecord | None]]:
+        """What identifies and names each database. A successor with the same members makes a cut obsolete."""
+        return {(each.id, each.name, each.backup, each.name_record) for each in self.databases}
 
 
 class CutFiles:
@@ -183,6 +186,7 @@ class CutFiles:
                 bytes.fromhex(each.get("since", Z64.hex())),
                 each.get("origin", ""),
                 each.get("promoted", 0),
+                decode_name_record(each.get("name_record")),
             )
             for each in fields["databases"]
         ]

@@ -1,19 +1,47 @@
 """Which database had a name at a time, according to the cuts of a backup set. Performs no I/O.
 
-A cut shows the names at one moment. Consecutive cuts with the same members form a *period*. Between the last cut
-of one period and the first cut of the next, nothing shows when the change happened, so both periods fit that time.
+A cut shows the names at one moment, and a `NameRecord` for each. Consecutive cuts with the same members form a
+*period*, in which no name has changed. Between two periods, the records show when a database got its latest name,
+and whether it had others. A name selects a database only at a time at which the database is known to have had it.
+
+Cuts of older releases have no records. Their names are assumed to have changed no more often than the cuts show.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from raftstorage.proto.tids import MAX_TID, format_tid_time, next_tid, previous_tid, timestamp_tid
+from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid, previous_tid, timestamp_tid
 
+from .archive import FUTURE_TOLERANCE_SECONDS
 from .cuts import Cut, CutEntry
 from .manifest import NoSuchMoment
+
+log = logging.getLogger(__name__)
+
+#: Stands for the names that a database had only between two backup runs.
+_UNSEEN_NAME = ""
+
+
+class Evidence(Enum):
+    """How well it is known that a database had a name at a time."""
+
+    PROVEN = auto()
+    #: The cuts have no records, or the time is in history that was copied into the database after its creation.
+    ASSUMED = auto()
+    #: The records show a drop, several renames or a change of site, and not on which side of it the time lies.
+    UNKNOWN = auto()
+
+
+class Holder(NamedTuple):
+    """A database that may have had the name `entry.name` at a time."""
+
+    entry: CutEntry
+    evidence: Evidence
 
 
 class _Period(NamedTuple):
@@ -34,6 +62,7 @@ class Histories:
 
     def __init__(self, cuts: Sequence[Cut], newer: Sequence[CutEntry] = ()) -> None:
         self._periods: list[_Period] = []
+        self._grouped: tuple[bytes, dict[str, list[Holder]]] | None = None  # the latest result of `group_holders`
         for _, group in groupby(cuts, key=lambda cut: cut.members):
             same = list(group)
             first = timestamp_tid(min(cut.unchanged_since or cut.time for cut in same))
@@ -53,38 +82,74 @@ class Histories:
         Raises NoSuchMoment, with the candidates and their time ranges, if several databases fit, or none.
         """
         found = self.find_holders(name, at)
-        if len(found) == 1:
-            return found[0]
         when = "" if at is None else f" at {format_tid_time(at)}"
-        if found:
+        if len(found) > 1:
             problem = f"several databases may have been named {name!r}{when}"
+        elif found and found[0].evidence is Evidence.UNKNOWN:
+            problem = (
+                f"it is unknown which database was named {name!r}{when}, because a database was renamed, dropped "
+                "or moved to another site between the backup runs around that time"
+            )
+        elif found:
+            if found[0].evidence is Evidence.ASSUMED:
+                log.warning(
+                    "warning: the backup has no record of which database was named %s%s. Selected the database "
+                    "that the nearest backup runs saw under that name: check its id and its last transaction",
+                    name,
+                    when,
+                )
+            return found[0].entry
         elif at is None:
             problem = f"the database that was named {name!r} has another name now"
         else:
             problem = f"no database was named {name!r}{when}"
         raise NoSuchMoment(f"cannot select a database: {problem}. {self.describe_candidates(name)}")
 
-    def find_holders(self, name: str, at: bytes | None) -> list[CutEntry]:
+    def find_holders(self, name: str, at: bytes | None) -> list[Holder]:
         """Return the databases among which `select` has to choose."""
         if at is None:
             current = self._periods[-1].databases if self._periods else ()
             latest = _unique(each for period in self._periods for each in period.databases)
             dropped = [each for each in latest if each.name == name and not self.find_successors(each)]
-            return [each for each in current if each.name == name] or dropped
-        holders = _unique(each for period in self._fit(at) for each in period.databases if each.name == name)
+            found = [each for each in current if each.name == name] or dropped
+            return [Holder(each, Evidence.PROVEN) for each in found]
+        named = self.group_holders(at).get(name, [])
+        proven = [each for each in named if each.evidence is Evidence.PROVEN]
+        holders = list({each.entry.id: each for each in proven or named}.values())
         # Of two backups of one database, the later backup has recorded when it took over.
         for earlier, later in pairwise(list(holders)):
-            if later.is_successor_of(earlier) and earlier in holders:
-                holders.remove(earlier if at >= later.since else later)
+            if later.entry.is_successor_of(earlier.entry) and earlier in holders:
+                holders.remove(earlier if at >= later.entry.since else later)
         return holders
 
-    def _fit(self, at: bytes) -> Iterator[_Period]:
-        """Yield the periods whose names may have been valid at this time, oldest first."""
-        for number, period in enumerate(self._periods):
-            has_begun = not number or at > self._periods[number - 1].last
-            has_ended = number + 1 < len(self._periods) and self._periods[number + 1].first <= at
-            if has_begun and not has_ended:
-                yield period
+    def group_holders(self, at: bytes) -> dict[str, list[Holder]]:
+        """Return the databases that may have had each name at this time."""
+        if self._grouped is None or self._grouped[0] != at:
+            self._grouped = at, {}
+            for holder in self._list_holders(at):
+                self._grouped[1].setdefault(holder.entry.name, []).append(holder)
+        return self._grouped[1]
+
+    def _list_holders(self, at: bytes) -> Iterable[Holder]:
+        earlier = _Period((), Z64, Z64)
+        for period in self._periods:
+            if at < period.first:
+                return _list_between(earlier, period, at)
+            earlier = period
+            if at <= period.last:
+                break
+        return (
+            Holder(each, Evidence.PROVEN if each.name_record else Evidence.ASSUMED) for each in earlier.databases
+        )
+
+    def is_contested(self, entry: CutEntry, at: bytes) -> bool:
+        """Return whether another database than that of `entry` may have had its name at this time."""
+        holders = self.find_holders(entry.name, at)
+        if _UNSEEN_NAME in self.group_holders(at) and all(
+            each.evidence is not Evidence.PROVEN for each in holders
+        ):
+            return True
+        return any(each.entry.id != entry.id for each in holders)
 
     def find_successors(self, entry: CutEntry) -> list[CutEntry]:
         """Return the backups in other directories that may have replaced the backup `entry` of a database.
@@ -104,15 +169,14 @@ class Histories:
         return []
 
     def list_ambiguous_ranges(self) -> list[tuple[bytes, bytes]]:
-        """Return the inclusive ranges of times, oldest first, at which several databases fit one name."""
+        """Return the inclusive ranges of times, oldest first, at which a name `is_contested`."""
         found = []
         for earlier, later in pairwise(self._periods):
-            low, high = next_tid(earlier.last), previous_tid(later.first)
-            moved = {(each.name, each.id) for each in later.databases} - {
-                (each.name, each.id) for each in earlier.databases
-            }
-            if low <= high and any(len(self.find_holders(name, low)) > 1 for name, _ in moved):
-                found.append((low, high))
+            starts = {_find_start(old, new, earlier, later) for old, new in _pair(earlier, later) if new}
+            inside = (each for each in starts if earlier.last < each < later.first)
+            for low, end in pairwise(sorted({next_tid(earlier.last), later.first, *inside})):
+                if earlier.last < low and any(self.is_contested(each, low) for each in later.databases):
+                    found.append((low, previous_tid(end)))
         return found
 
     def list_ids(self, name: str) -> list[str]:
@@ -136,6 +200,62 @@ class Histories:
                 spans.append(f"{held} {_describe_range(periods[0].first, periods[-1].last)}")
             lines.append(f"  {database_id or '1 (the default database)'}: {', '.join(spans)}")
         return "\n".join(lines)
+
+
+def _pair(earlier: _Period, later: _Period) -> Iterator[tuple[CutEntry | None, CutEntry | None]]:
+    """Yield the entries that each database has in two consecutive periods, or None where it has none."""
+    old = {each.id: each for each in earlier.databases}
+    kept = {each.id: old.pop(each.id) for each in later.databases if each.id in old}
+    for new in later.databases:
+        replaced = (key for key, each in old.items() if new.is_successor_of(each))
+        yield kept.get(new.id) or old.pop(next(replaced, new.id), None), new
+    yield from ((each, None) for each in old.values())
+
+
+def _count_renames(old: CutEntry | None, new: CutEntry) -> int | None:
+    """Return how often a database was renamed between two entries, or None if they are of different sites."""
+    before, after = old and old.name_record, new.name_record
+    if before and after:
+        return after.renames - before.renames if before.database_id == after.database_id else None
+    return after.renames if after else 0
+
+
+def _find_start(old: CutEntry | None, new: CutEntry, earlier: _Period, later: _Period) -> bytes:
+    """Return the time, as a tid, from which the records prove the name of `new`. It is an entry of `later`."""
+    if new.name_record is None:
+        return later.first
+    if old and (old.name, old.name_record) == (new.name, new.name_record):
+        return Z64
+    time = new.name_record.time
+    if _count_renames(old, new) is None:  # a site's names count once it is the primary site
+        time = max(time, new.promoted / 1000)
+    # A time outside the interval between the backup runs is from a wrong clock, or from another site's past.
+    is_plausible = (
+        time
+        and earlier.last < timestamp_tid(time)
+        and timestamp_tid(time - FUTURE_TOLERANCE_SECONDS) < later.first
+    )
+    return timestamp_tid(time) if is_plausible else MAX_TID
+
+
+def _list_between(earlier: _Period, later: _Period, at: bytes) -> Iterator[Holder]:
+    """Yield the holders of all names at a time between two consecutive periods."""
+    for old, new in _pair(earlier, later):
+        if new is None:
+            if old:
+                yield Holder(old, Evidence.UNKNOWN if old.name_record else Evidence.ASSUMED)
+            continue
+        start, renames = _find_start(old, new, earlier, later), _count_renames(old, new)
+        if at >= start:
+            yield Holder(new, Evidence.PROVEN)
+        elif old and old.name_record and renames == 1 and start != MAX_TID:
+            yield Holder(old, Evidence.PROVEN)
+        else:
+            is_recorded = old and old.name_record and new.name_record
+            evidence = Evidence.ASSUMED if renames == 0 and not is_recorded else Evidence.UNKNOWN
+            yield from (Holder(each, evidence) for each in (old, new) if each)
+            if old and (renames or 0) > 1:
+                yield Holder(new._replace(name=_UNSEEN_NAME), evidence)
 
 
 def _unique(entries: Iterable[CutEntry]) -> list[CutEntry]:

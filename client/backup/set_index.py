@@ -108,7 +108,7 @@ class SetIndex:
                 added = CutEntry(member.id, "", manifest.last, Z64, manifest.backup)
                 entry = latest.get(member.id, added)
                 if entry.is_in_backup(manifest.backup):  # `checked_archive` reports the files of another backup
-                    newer[member.id] = entry._replace(name=manifest.name)
+                    newer[member.id] = entry._replace(name=manifest.name, name_record=manifest.name_record)
         return Histories(cuts, () if newer == latest else list(newer.values()))
 
     def _read_intact_manifest(self, database_id: str) -> Manifest | None:

@@ -30,12 +30,14 @@ from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_
 MAX_DATABASES = 1000
 #: Number of changes whose request ids are remembered, to detect retries.
 MAX_REQUEST_IDS = 1000
+#: From this feature level on, the catalog counts each database's renames, and records when it got its name.
+NAME_RECORDS_LEVEL = 15
 
 _PREFIX = b"catalog:"
 _ROW_KEY, _LAST_NUMBER_KEY, _REQUEST_KEY = _PREFIX + b"row:", _PREFIX + b"last", _PREFIX + b"request:"
 _QUOTA_KEY, _UPKEEP_KEY = _PREFIX + b"quota:", _PREFIX + b"upkeep"
-_RESTORE_KEY = _PREFIX + b"restore"
-_ROW = struct.Struct(">H16s")
+_RESTORE_KEY, _NAMING_KEY = _PREFIX + b"restore", _PREFIX + b"naming:"
+_ROW, _NAMING = struct.Struct(">H16s"), struct.Struct(">Qd")
 
 
 class CatalogError(Exception):
@@ -64,6 +66,8 @@ class DatabaseRow:
         id: 16 random bytes that identify the database among all clusters. Empty for the default database.
         slot: The database's key prefix, which a later database may reuse. None for the default database.
         quota: The limit of the database's size in bytes, or 0 if there is none.
+        renames: The number of the database's renames since the cluster has had NAME_RECORDS_LEVEL.
+        named_at: The leader's clock at the latest rename, or at the database's creation. 0 if that is unknown.
     """
 
     number: int
@@ -71,6 +75,8 @@ class DatabaseRow:
     id: bytes = b""
     slot: int | None = None
     quota: int = 0
+    renames: int = 0
+    named_at: float = 0.0
 
 
 _DEFAULT_ROW = DatabaseRow(0, DEFAULT_DATABASE)
@@ -95,7 +101,7 @@ class Catalog:
 
     def reload(self) -> None:
         """Load the catalog from a newly opened store."""
-        rows, quotas = {0: _DEFAULT_ROW}, {}
+        rows, quotas, namings = {0: _DEFAULT_ROW}, {}, {}
         self._last_number, self._request_keys, self.upkeep = 0, {}, b""
         self.initial_restore = pb.RESTORE_NOT_STARTED
         for key, sealed in scan_catalog_items(self._shared.store):
@@ -106,6 +112,8 @@ class Catalog:
                 rows[number] = DatabaseRow(number, name, database_id, slot) if number else DatabaseRow(0, name)
             elif key.startswith(_QUOTA_KEY):
                 quotas[int.from_bytes(key[len(_QUOTA_KEY) :])] = int.from_bytes(value)
+            elif key.startswith(_NAMING_KEY):
+                namings[int.from_bytes(key[len(_NAMING_KEY) :])] = _NAMING.unpack(value)
             elif key.startswith(_REQUEST_KEY):
                 self._request_keys[value] = key
             elif key == _UPKEEP_KEY:
@@ -114,6 +122,8 @@ class Catalog:
                 self.initial_restore = int.from_bytes(value)
             else:
                 self._last_number = int.from_bytes(value)
+        for number, (renames, named_at) in namings.items():
+            rows[number] = replace(rows[number], renames=renames, named_at=named_at)
         self._set_rows({number: replace(row, quota=quotas.get(number, 0)) for number, row in rows.items()})
 
     def _set_rows(self, rows: dict[int, DatabaseRow]) -> None:
@@ -144,6 +154,8 @@ class Catalog:
     def apply(self, index: int, command: pb.CatalogCommand, changes: list[Change]) -> None:
         """Make the change to the catalog. Raises CatalogError, without changing anything, if it is refused."""
         rows = self._rows_after(command)
+        if self._shared.supports_level(NAME_RECORDS_LEVEL):
+            rows = self._record_names(rows, command.time, changes)
         changes += [("meta", _row_key(number), None) for number in self.rows if number not in rows]
         for number, row in rows.items():
             if row != self.rows.get(number):
@@ -165,6 +177,19 @@ class Catalog:
         changes.append(("meta", key, seal(command.request_id)))
         if len(self._request_keys) > MAX_REQUEST_IDS:
             changes.append(("meta", self._request_keys.pop(next(iter(self._request_keys))), None))
+
+    def _record_names(
+        self, rows: dict[int, DatabaseRow], time: float, changes: list[Change]
+    ) -> dict[int, DatabaseRow]:
+        """Return `rows` with a record of each new name, by which a backup knows a name's owner between runs."""
+        changes += [("meta", _NAMING_KEY + number.to_bytes(8), None) for number in self.rows if number not in rows]
+        recorded = dict(rows)
+        for number, row in rows.items():
+            if (old := self.rows.get(number)) is None or old.name != row.name:
+                renames = 0 if old is None else old.renames + 1
+                recorded[number] = replace(row, renames=renames, named_at=time)
+                changes.append(("meta", _NAMING_KEY + number.to_bytes(8), seal(_NAMING.pack(renames, time))))
+        return recorded
 
     def replace_upkeep(self, state: bytes) -> list[Change]:
         """Replace the state of the upkeep jobs, and return the changes to the store."""

@@ -321,6 +321,10 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def holds_writers(self) -> bool:
         return self._coordinator.write_hold.owner is not None
 
+    def read_clock(self) -> float:
+        """Return the time from which this node derives tids, in seconds since the epoch."""
+        return self._clock()
+
     def list_held_jobs(self, caller: Caller) -> list[HeldJob]:
         """Return the jobs that are held back. The default database reports the cluster's trusted time."""
         trusted = 0.0 if self.number else self._clock_report().trusted_time

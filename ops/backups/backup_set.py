@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import reduce
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple, TypeAlias
 
 from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive, parse_point
 from raftstorage.client.backup.cuts import CUT, Cut, CutEntry
-from raftstorage.client.backup.histories import Histories
+from raftstorage.client.backup.histories import Evidence, Histories
 from raftstorage.client.backup.locations import open_subdirectory
 from raftstorage.client.backup.manifest import DATABASES, NoSuchMoment
 from raftstorage.client.backup.set_index import DATABASE_ID, SetIndex
@@ -121,8 +121,7 @@ class BackupSet(SetIndex):
                 raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
             self._require_present(entry, histories)
             self.require_same_timeline(entry.id, requested, entry)
-            holders = [] if at is None or only else histories.find_holders(entry.name, requested)
-            if any(each.id != entry.id for each in holders):
+            if at is not None and not only and histories.is_contested(entry, requested):
                 reason = f"another database may have been named {entry.name} at that time"
                 candidates = histories.describe_candidates(entry.name)
                 raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
@@ -142,6 +141,8 @@ class BackupSet(SetIndex):
             found.append(RestorePoint(entry.name, archive, point))
         if latest.last != Z64 and at is not None and all(each.point == Z64 for each in found):
             raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))
+        if at is not None and not only:
+            _warn_of_later_names(entries, histories, requested)
         for database_id in cut.names.keys() - {each.id for each in entries}:
             log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
         return found
@@ -290,6 +291,22 @@ def _has_committed(archive: Archive, point: bytes) -> bool:
     if epochs and epochs[-1].is_restored:
         return False
     return archive.last_transaction(archive.latest_state(point)) > max(copied, default=Z64)
+
+
+def _warn_of_later_names(entries: Sequence[CutEntry], histories: Histories, at: bytes) -> None:
+    """Warn of each database that is restored under a name that it may have got after the time `at`."""
+    names = {each.id: each.name for each in entries if each.first <= at and each.last != Z64}
+    doubted = {
+        entry.id
+        for entry, evidence in chain.from_iterable(histories.group_holders(at).values())
+        if entry.id in names and (entry.name != names[entry.id] or evidence is Evidence.UNKNOWN)
+    }
+    for database_id in sorted(doubted):
+        log.warning(
+            "warning: the database %s is restored under the name that it had at the next backup run. It may have "
+            "had another name at the requested time",
+            names[database_id],
+        )
 
 
 def _report_split(cut: Cut, *, is_accepted: bool) -> None:

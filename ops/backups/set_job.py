@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS
 from raftstorage.client.backup.cuts import Cut, CutEntry
+from raftstorage.client.backup.name_record import NameRecord
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.admin import get_clock_and_site_role
@@ -77,6 +78,7 @@ class _Database:
     """What the job remembers about one database. `directory` is its id in the set, once that is known."""
 
     name: str
+    renames: int = 0
     directory: str | None = None
     job: BackupJob | None = None
     connection: ExitStack = field(default_factory=ExitStack)
@@ -214,9 +216,9 @@ class BackupSetJob(ExitStack):
             self._databases.pop(database_id).disconnect()
         for status in statuses:
             database = self._databases.setdefault(status.id, _Database(status.name))
-            if database.name != status.name:
+            if (database.name, database.renames) != (status.name, status.renames):
                 database.disconnect()
-                database.name, database.next_idle_run = status.name, 0.0
+                database.name, database.renames, database.next_idle_run = status.name, status.renames, 0.0
         # Directories are assigned one at a time, so that two databases never get the same directory.
         unassigned = [status for status in statuses if self._databases[status.id].directory is None]
         stored = set(self._backups.list_ids()) if unassigned else set()
@@ -268,8 +270,14 @@ class BackupSetJob(ExitStack):
                 database.job = start_backup_job(
                     archive, cluster, require_existing=self._require_existing, expected_every=self._expected_every
                 )
-            name = "" if is_default_name(status.name) else status.name
-            archive.publish(lambda old: None if old.name == name else replace(old, name=name))
+            name, record = "" if is_default_name(status.name) else status.name, _read_name_record(status)
+            archive.publish(
+                lambda old: (
+                    None
+                    if (old.name, old.name_record) == (name, record)
+                    else replace(old, name=name, name_record=record)
+                )
+            )
             if database.damage is not None:
                 database.job.repair_after(database.damage)
                 database.damage = None
@@ -336,6 +344,7 @@ class BackupSetJob(ExitStack):
             is_partial,
             origin=manifest.origin,
             promoted=manifest.promoted,
+            name_record=_read_name_record(status),
         )
 
     def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
@@ -409,6 +418,10 @@ def _find_split(statuses: Sequence[DatabaseStatus]) -> bytes:
         caught_up = each.followed.complete and timestamp_tid(each.followed.complete - MAX_CLOCK_SKEW_SECONDS)
         complete = min(complete, max(each.last_tid, caught_up or Z64))
     return complete if any(each.last_tid > complete for each in replicas) else MAX_TID
+
+
+def _read_name_record(status: DatabaseStatus) -> NameRecord | None:
+    return NameRecord(status.id, status.renames, status.named_at) if status.HasField("renames") else None
 
 
 def _require_id(cluster: Cluster, status: DatabaseStatus) -> None:

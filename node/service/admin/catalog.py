@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import grpc
 from raftstorage.node.engine.catalog import (
+    NAME_RECORDS_LEVEL,
     CatalogError,
     DatabaseExists,
     DatabaseRow,
@@ -99,6 +100,8 @@ class CatalogAdmin:
             name=row.name,
             id=row.id.hex() or self._cluster_id,
             number=row.number,
+            renames=row.renames if self._driver.committed_membership.level >= NAME_RECORDS_LEVEL else None,
+            named_at=row.named_at,
             last_tid=engine.last_tid,
             objects=objects,
             bytes=size,
@@ -174,6 +177,7 @@ class CatalogAdmin:
         """Return the reason why the command was rejected when it was applied, or "" if it took effect."""
         driver = self._driver
         results: list[ApplyResult] = []
+        command.time = self._services[0].read_clock()
         term, index = driver.term, driver.propose(Command(catalog=command).SerializeToString())
 
         def collect(entries: Sequence[tuple[Entry, ApplyResult]]) -> None:

@@ -8,6 +8,7 @@ from raftstorage.client.backup.manifest import NoSuchMoment
 
 from tests.support.ledger import run, run_json
 from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.ops.backups.moving_site import MovingSite
 
 
 def read_orders(location):
@@ -43,3 +44,31 @@ def test_a_dropped_database_is_selected_by_its_name_and_time(tmp_path):
     assert read_orders(f"backup:{backup}?storage=shop&at={before}") == 1
     assert read_orders(f"backup:{backup}?storage={old}") == 2
     assert read_orders(f"backup:{backup}?storage=shop") == 3
+
+
+def test_a_swap_that_no_backup_run_saw_is_refused(tmp_path):
+    with MovingSite(tmp_path) as site:
+
+        def swap():
+            for pair in ("a", "spare"), ("b", "a"), ("spare", "b"):
+                site.catalog.rename(*pair)
+
+        site.catalog.create(["a", "b"])
+        site.write("a", orders=1)
+        before = site.write("b", orders=2).hex()
+        site.back_up()
+        swap()
+        swapped = site.write("a", orders=3).hex()
+        swap()
+        site.nodes.stop(1)  # the records must survive a restart
+        site.nodes.start(1)
+        after = site.write("a", orders=4).hex()
+        site.back_up()
+        ids = site.list_ids()
+
+    restore = "restore", site.backup, "--at", swapped, "--dir", tmp_path / "restored"
+    assert ids["a"] in run(*restore, "--storage", "a", status=2)
+    assert "another database may have been named" in run(*restore, "--all", status=2)
+    assert read_orders(f"backup:{site.backup}?storage={ids['b']}&at={swapped}") == 3
+    assert read_orders(f"backup:{site.backup}?storage=a&at={before}") == 1
+    assert read_orders(f"backup:{site.backup}?storage=a&at={after}") == 4
