@@ -234,9 +234,15 @@ async def connect(
         attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
         return connection
 
+    def may_differ(error: Exception) -> bool:
+        # Each backend of a load balancer has its own certificate. A balancer that forwards packets, such as a
+        # Kubernetes Service, also passes on a backend's refusal. A session retries that after its backoff.
+        is_refused = isinstance(error, ConnectionRefusedError) and not tcp_redial_seconds
+        return is_refused or isinstance(error, ClosedEarly | ssl.SSLError)
+
     failures: dict[SocketAddress, Exception] = {}
     with suppress(NoConnection):
-        won = await dial_first(candidates, handshake, failures, may_differ=lambda e: isinstance(e, ClosedEarly))
+        won = await dial_first(candidates, handshake, failures, may_differ=may_differ)
         return won.result, won.way
     raise choose_error(failures)
 

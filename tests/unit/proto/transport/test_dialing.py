@@ -287,3 +287,42 @@ def test_a_dial_does_not_poll_while_it_waits_for_a_nested_dial() -> None:
     with pytest.raises(NoConnection):  # so the limit of the later step is enforced
         asyncio.run(dial_first(lambda: ticks.append(None) or ["way"], handshake, {}))
     assert len(ticks) < 15
+
+
+@pytest.mark.parametrize("fault", ["refuses", "closes", "has an expired certificate", "has another name"])
+def test_one_faulty_backend_does_not_fail_the_address(
+    fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`dial` is a mock of a load balancer that forwards packets. Its first connection reaches the faulty node."""
+    authority, dial = Authority(), dialing.dial
+    good = authority.issue(tmp_path / "good", "peer")
+    flaw = {"hosts": ["other"]} if fault == "has another name" else {"begins": -2, "ends": -1}
+    bad = authority.issue(tmp_path / "bad", "peer", **flaw)
+    calling = ssl.create_default_context(cafile=good / "ca.crt")
+
+    def serve(files: Path, stack: ExitStack) -> SocketAddress:
+        server = grpc.server(ThreadPoolExecutor(1))
+        pair = (files / "tls.key").read_bytes(), (files / "tls.crt").read_bytes()
+        port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+        server.start()
+        stack.callback(lambda: server.stop(None).wait())
+        return "127.0.0.1", port
+
+    async def work(stack: ExitStack) -> None:
+        closing = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1")
+        refusing = stack.enter_context(socket.socket())
+        refusing.bind(("127.0.0.1", 0))
+        faulty = {"refuses": refusing.getsockname(), "closes": closing.sockets[0].getsockname()}
+        working = serve(good, stack)
+        backends = iter([faulty.get(fault) or serve(bad, stack)])
+        monkeypatch.setattr(dialing, "dial", lambda _: dial(next(backends, working)))
+        connection, _ = await connect(lambda: [working], (lambda: calling, "localhost"), 1 << 20, 60.0)
+        assert connection.transport.get_extra_info("peername") == working
+        connection.abort(ConnectionError())
+        closing.close()
+
+    monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)  # only the failure may start another attempt
+    calling.set_alpn_protocols(["h2"])
+
+    with ExitStack() as stack:
+        asyncio.run(work(stack))
