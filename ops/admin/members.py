@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Container, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -143,8 +144,7 @@ def _read_after_barrier(
     """Call a method once a majority has confirmed that the leader has every commit. Raises AioRpcError."""
 
     def is_from_leader(reply: Any) -> bool:
-        # A MembersReply does not identify its sender.
-        return bool((reply.leader_id if isinstance(reply, pb.MembersReply) else reply.node_id) == leader_id)
+        return bool(reply.node_id == leader_id)
 
     seconds = min(timeout, MAX_READ_SECONDS)
     try:
@@ -152,7 +152,23 @@ def _read_after_barrier(
     except grpc.aio.AioRpcError as error:
         if error.code() not in REJECTION_CODES:  # a release without named databases does not have this call
             raise
-    return client.read_connected(leader, method, request, seconds, is_from_leader)
+    if method != "Members":
+        return client.read_connected(leader, method, request, seconds, is_from_leader)
+    # A MembersReply does not identify its sender, and a gRPC proxy may send the call to a lagging follower.
+    status = client.read_connected(leader, "Status", pb.StatusRequest(), seconds, is_from_leader)
+    return client.read_connected(leader, method, request, seconds, partial(_has_same_members, status))
+
+
+def _has_same_members(leader: pb.StatusReply, reply: pb.MembersReply) -> bool:
+    """Return whether `reply` lists the membership that the leader's status shows."""
+    peers = {(each.node_id, each.address, each.member_role) for each in leader.peers if each.member_role}
+    others = {(each.node_id, each.address, each.role) for each in reply.members if each.node_id != leader.node_id}
+    return (reply.leader_id, reply.joint, reply.level, others) == (
+        leader.node_id,
+        leader.joint,
+        leader.level,
+        peers,
+    )
 
 
 def list_members(addresses: Sequence[str], timeout: float) -> pb.MembersReply:

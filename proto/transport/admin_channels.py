@@ -68,7 +68,8 @@ class AdminChannel(NamedTuple):
     ) -> Any:
         """Call a method that changes nothing, and return the first response that `accepts` returns True for.
 
-        A gRPC proxy chooses a backend for each call, so calls to a shared address overlap as connections do.
+        A gRPC proxy chooses a backend for each call, so calls to a shared address overlap as connections do, and
+        a call that one backend could not serve is repeated.
         """
 
         async def call(attempt: Attempt[str, Any]) -> Any:
@@ -77,12 +78,12 @@ class AdminChannel(NamedTuple):
                 raise _OtherNode
             return reply
 
+        def may_differ(error: Exception) -> bool:
+            return isinstance(error, _OtherNode) or (self.may_be_shared and _is_unserved(error))
+
         failures: dict[str, Exception] = {}
         with suppress(NoConnection):
-            won = await dial_first(
-                lambda: [self.address], call, failures, may_differ=lambda error: isinstance(error, _OtherNode)
-            )
-            return won.result
+            return (await dial_first(lambda: [self.address], call, failures, may_differ=may_differ)).result
         if isinstance(error := failures[self.address], TimeoutError):
             raise rpc_error("the node did not respond in time", grpc.StatusCode.DEADLINE_EXCEEDED)
         raise rpc_error("another node has responded") if isinstance(error, _OtherNode) else _as_rpc_error(error)
@@ -110,16 +111,23 @@ async def open_admin_channel(
         channel = await attempt.resources.enter_async_context(opening)
         stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
         attempt.start_step(step_seconds)  # a proxy that speaks HTTP/2 answers for a hung backend until this step
-        await _check_identity(stub, targets[_address_of(attempt.way)])
+        member = targets[_address_of(attempt.way)]
+        try:
+            await _check_identity(stub, member)
+        except grpc.aio.AioRpcError as error:
+            if member is None and _is_unserved(error):
+                backend_errors.append(error)
+            raise
         return stub, channel.is_open
 
+    backend_errors: list[Exception] = []  # errors of a proxy's backend; the next call may reach another backend
     paths: list[str | Route] = [*targets]
     for address, member in targets.items():
         paths += [] if member is None else [Route(relay, member.node_id, address) for relay in member.relays]
     failures: dict[str | Route, Exception] = {}
     won = None
     with suppress(NoConnection):
-        won = await dial_first(lambda: paths, identify, failures)
+        won = await dial_first(lambda: paths, identify, failures, may_differ=backend_errors.__contains__)
     errors = {} if errors is None else errors
     errors |= {address: _as_rpc_error(failures[address]) for address in targets if address in failures}
     if won is None:
@@ -135,11 +143,16 @@ def _address_of(path: str | Route) -> str:
     return path.address if isinstance(path, Route) else path
 
 
+def _is_unserved(error: Exception) -> bool:
+    """Return whether a call has failed without reaching a node that could serve it."""
+    return isinstance(error, grpc.aio.AioRpcError) and error.code() in _NO_NODE_CODES
+
+
 async def _check_identity(stub: Any, member: ReportedMember | None) -> None:
     try:
         reply = await stub.Identify(admin_pb2.IdentifyRequest())
     except grpc.aio.AioRpcError as error:
-        if member is None and error.code() not in _NO_NODE_CODES:
+        if member is None and not _is_unserved(error):
             return  # a node has responded, and the command's own call will show whether it is served
         raise
     if member is not None and not member.matches(reply):
