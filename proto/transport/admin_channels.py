@@ -18,7 +18,7 @@ import grpc
 import grpc.aio
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 
-from .channels import open_channel
+from .channels import CONNECT_FAILED, open_channel
 from .client_calls import rpc_error
 from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, dial_first
 from .relay import Route
@@ -28,6 +28,9 @@ from .tls import Access
 WRONG_NODE = "leads to another node from here"
 #: A status that comes from a proxy or from a broken connection, and so does not show that a node runs.
 _NO_NODE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+#: Part of the `ssl` module's error for a certificate of another host name or IP address. A command reports that as
+#: a denial. Sessions and peers retry it instead, because an outdated DNS answer may be the cause.
+_WRONG_NAME = "mismatch, certificate is not valid for"
 
 
 class ReportedMember(NamedTuple):
@@ -161,6 +164,9 @@ async def _check_identity(stub: Any, member: ReportedMember | None) -> None:
 
 def _as_rpc_error(error: Exception) -> grpc.aio.AioRpcError:
     if isinstance(error, grpc.aio.AioRpcError):
+        if (error.details() or "").startswith(CONNECT_FAILED) and _WRONG_NAME in (error.details() or ""):
+            reason = "the node's certificate is not valid for this host name"
+            return rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED)
         return error
     if isinstance(error, OSError):  # includes TimeoutError
         return rpc_error(str(error))

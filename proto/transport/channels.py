@@ -56,7 +56,6 @@ SESSION_REDIAL_SECONDS = 1.0
 _SERVER_TLS_ERRORS = {
     "certificate has expired": "the node's certificate has expired",
     "certificate is not yet valid": "the node's certificate is not valid yet",
-    "Hostname Verification": "the node's certificate is not valid for this host name",
     "issuer certificate": "the node's certificate was issued by a CA that is not in {ca}",
     "self-signed": "the node's certificate was issued by a CA that is not in {ca}",
     "self signed": "the node's certificate was issued by a CA that is not in {ca}",

@@ -40,3 +40,19 @@ def test_an_expired_ca_is_distinguished_from_an_unknown_ca(
         assert message.replace("DIR", f"{tmp_path}/client") in str(refused.value.details())
     finally:
         server.stop(None).wait()
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_a_command_reports_a_certificate_of_another_host_as_a_denial(tmp_path: Path, host: str) -> None:
+    held = TlsFiles.from_directory(PRESENT.issue(tmp_path / "node", "peer", hosts=["other"])).read()
+    server = grpc.server(ThreadPoolExecutor(1))
+    port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(held.key, held.certificate)]))
+    server.start()
+    try:
+        access = client_access(PRESENT.issue(tmp_path / "client", "writer"))
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            asyncio.run(open_admin_channel({f"{host}:{port}": None}, access, 60))
+    finally:
+        server.stop(None).wait()
+    assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED
+    assert refused.value.details() == "the node's certificate is not valid for this host name"
