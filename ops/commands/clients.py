@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.node.diagnostics.status import SHORT_ID_LENGTH, NodeStatus, describe_client, describe_object
-from raftstorage.ops.admin.polling import ClusterPoller
+from raftstorage.ops.admin.polling import MAX_RESAMPLES, ClusterPoller
 from raftstorage.ops.admin.status_json import hold_as_json, scalar_fields
 from raftstorage.ops.arguments.database import DatabaseGroup, database_option
 from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTimeout
@@ -41,20 +41,33 @@ class ClientSessions:
             yield from session.waits
 
 
+def _query_clients(cluster: ClusterPoller, nodes: dict[str, int], timeout: float) -> dict[str, Any]:
+    """Return by address the ClientsReply of each of the `nodes`, or a NodeStatus with the error.
+
+    A gRPC proxy chooses a backend for each call, so a call that another node has answered is repeated.
+    """
+    request, pending = pb.ClientsRequest(database=cluster.database), list(nodes)
+    answers: dict[str, Any] = {}
+    for _ in range(MAX_RESAMPLES):
+        answers |= cluster.call("Clients", request, timeout, pending)
+        replies = {address: each for address, each in answers.items() if not isinstance(each, NodeStatus)}
+        if not (pending := [address for address, each in replies.items() if each.node_id != nodes[address]]):
+            break
+    return answers | {each: NodeStatus(each, None, f"node {nodes[each]} did not get the call") for each in pending}
+
+
 def list_clients(cluster: ClusterPoller, timeout: float) -> tuple[list[ClientSessions], list[str]]:
     """Return all connected clients, and an error message for each node that did not list its clients.
 
     Raises CommandError if no node responds.
     """
     statuses = cluster.poll(timeout)
-    reachable = [status.address for status in statuses if status.reply is not None]
+    reachable = {status.address: status.reply.node_id for status in statuses if status.reply is not None}
     errors = [each.describe_failure() for each in statuses if each.reply is None]
     if not reachable:
         raise CommandError("; ".join(errors))
     found: dict[tuple[str, str], ClientSessions] = {}
-    for address, answer in cluster.call(
-        "Clients", pb.ClientsRequest(database=cluster.database), timeout, reachable
-    ).items():
+    for address, answer in _query_clients(cluster, reachable, timeout).items():
         if isinstance(answer, NodeStatus):
             older = answer.error.startswith("UNIMPLEMENTED")
             errors.append(f"{address} runs an older version that cannot list clients" if older else

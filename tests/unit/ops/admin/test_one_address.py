@@ -1,4 +1,4 @@
-"""`status`, `member list` and `verify` behind a gRPC proxy, compared with a seeded record of the cluster.
+"""Commands behind a gRPC proxy, compared with a seeded record of the cluster.
 
 The nodes and the proxy are mocks, served by grpcio. Like nginx, the proxy chooses a backend for each call.
 """
@@ -15,8 +15,9 @@ import grpc
 import pytest
 from raftstorage.node.diagnostics.status import has_quorum, leader_of
 from raftstorage.ops.admin.members import list_members
-from raftstorage.ops.admin.polling import query_cluster
+from raftstorage.ops.admin.polling import ClusterPoller, query_cluster
 from raftstorage.ops.admin.verify import verify
+from raftstorage.ops.commands.clients import list_clients
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 from ZODB.utils import p64
@@ -97,6 +98,11 @@ class MockAdmin(admin_pb2_grpc.AdminServicer):
             context.abort(grpc.StatusCode.UNAVAILABLE, "this node cannot reach a leader")
         return pb.DatabasesReply(node_id=node)
 
+    def Clients(self, request, context):
+        reply = pb.ClientsReply(node_id=self.route(context)[0])
+        reply.clients.add().client.id = f"client of node {reply.node_id}"
+        return reply
+
     def Verify(self, request, context):
         if p64(self.route(context)[2]) < request.tid:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this node does not have the transaction")
@@ -128,3 +134,12 @@ def test_commands_report_the_cluster_and_not_one_backend(
                 assert result.tid == p64(cluster.last_tid)
                 intact = {each.node_id: each.is_intact for each in result.nodes}
                 assert intact == {node: node != cluster.victim for node in cluster.members}
+
+
+def test_clients_are_listed_once_for_each_node() -> None:
+    with ExitStack() as stack:
+        cluster = MockCluster(0, "lagging", stack)
+        cluster.restart_proxy(2)  # the leader serves Identify and Status, and the victim the next call
+        with ClusterPoller(cluster.proxy) as poller:
+            found, errors = list_clients(poller, SECONDS)
+    assert (sorted(node for each in found for node, _ in each.sessions), errors) == (sorted(cluster.members), [])
