@@ -517,6 +517,7 @@ def test_the_blocking_admin_clients_work_inside_a_running_event_loop(secured):
     async def query():
         with StatusClient(secured.nodes.addresses.split(","), secured.access) as client:
             roles = sorted(each.reply.role for each in client.query(SECONDS))
-        return roles, len(Catalog(secured.nodes.addresses, secured.access, SECONDS).list().databases)
+        databases = Catalog(secured.nodes.addresses, secured.access, SECONDS).list().databases
+        return roles, "shop" in {each.name for each in databases}  # other tests add databases to this cluster
 
-    assert asyncio.run(query()) == (["follower", "follower", "leader"], 2)
+    assert asyncio.run(query()) == (["follower", "follower", "leader"], True)
