@@ -72,7 +72,7 @@ class AdminChannel(NamedTuple):
         """Call a method that changes nothing, and return the first response that `accepts` returns True for.
 
         A gRPC proxy chooses a backend for each call, so calls to a shared address overlap as connections do, and
-        a call that one backend could not serve is repeated.
+        a call is repeated if its backend could not serve it.
         """
 
         async def call(attempt: Attempt[str, Any]) -> Any:
