@@ -151,6 +151,15 @@ class Histories:
             return True
         return any(each.entry.id != entry.id for each in holders)
 
+    def list_owner_changes(self, entry: CutEntry) -> list[bytes]:
+        """Return the times, in order, from which `is_contested` has another result."""
+        times = {each.first for each in self._periods}
+        for earlier, later in pairwise(self._periods):
+            times |= {_find_start(old, new, earlier, later) for old, new in _pair(earlier, later) if new}
+            times.add(next_tid(earlier.last))
+        states = [(each, self.is_contested(entry, each)) for each in sorted({Z64, *times} - {MAX_TID})]
+        return [time for (_, before), (time, after) in pairwise(states) if before != after]
+
     def find_successors(self, entry: CutEntry) -> list[CutEntry]:
         """Return the backups in other directories that may have replaced the backup `entry` of a database.
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 import re
+from bisect import bisect
 from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.tids import Z64, format_tid_time
+from raftstorage.proto.periods import AmbiguousTime, time_to_tid
+from raftstorage.proto.tids import Z64, format_tid_time, tid_to_seconds
 
 from .archive import Archive, parse_point
 from .cuts import CUT, Cut, CutEntry, CutFiles
@@ -134,6 +136,8 @@ class SetIndex:
         elif (histories := self.read_histories()).list_ids(name):
             entry = histories.select(name, requested)
             self._require_present(entry, histories)
+            if at:
+                self._require_certain_name(entry, histories, at)
             database_id = entry.id
             if requested is None and len(histories.list_ids(name)) > 1:
                 candidates = histories.describe_candidates(name)
@@ -157,6 +161,32 @@ class SetIndex:
                 f"missing from {self.location(entry.id)}. If that directory was moved away, put it back, or "
                 f"restore it on its own. {histories.describe_candidates(entry.name)}"
             )
+
+    def _require_certain_name(self, entry: CutEntry, histories: Histories, at: str | bytes | datetime) -> None:
+        """Raise NoSuchMoment if a clock's error could change which database had the name of `entry` at a time.
+
+        Renames and cuts are dated by the clock that dates the tids, so the error does not affect a given tid.
+        """
+        requested, is_tid = parse_point(at)
+        if is_tid:
+            return
+        # The default database also has the periods from before the other database was created.
+        manifests = filter(None, map(self._read_intact_manifest, {"", entry.id}))
+        recorded = [(*each.wrong_periods, *each.store_periods) for each in manifests]
+        if not any(recorded) or not (changes := histories.list_owner_changes(entry)):
+            return
+        now = tid_to_seconds(max(requested, changes[-1]))  # no change counts as dated in the future
+        try:
+            for periods in recorded:
+                time_to_tid(
+                    requested, changes[-1], periods, now, find_next=lambda tid: changes[bisect(changes, tid)]
+                )
+        except AmbiguousTime:
+            raise NoSuchMoment(
+                f"cannot tell which database was named {entry.name!r} at {format_tid_time(requested)}: a clock "
+                "was wrong when the name changed its owner. Give a tid instead of a time, or an id instead of "
+                f"the name. {histories.describe_candidates(entry.name)}"
+            ) from None
 
     def added_since(self, cut: Cut) -> list[Member]:
         """Return the databases that are in no cut yet, because the runs that saved them did not complete."""

@@ -125,6 +125,8 @@ class BackupSet(SetIndex):
                 reason = f"another database may have been named {entry.name} at that time"
                 candidates = histories.describe_candidates(entry.name)
                 raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
+            if at is not None and not only:
+                self._require_certain_name(entry, histories, at)
             if at is not None and not parse_point(at)[1]:
                 archive.resolve_time(requested)  # refuses a time at which this database's tids were wrong
             point = self.stored_point(entry, requested)
