@@ -27,7 +27,7 @@ from raftstorage.proto.tids import (
 
 #: Beyond this number, old neighbouring periods are merged. That refuses more times, and removes nothing.
 MAX_PERIODS = 100
-#: The doubt about a time includes the errors of this many adjacent periods on either side.
+#: A cutoff moves by the errors of this many adjacent periods, so that nightly steps do not hold it for ever.
 MAX_CHAINED_PERIODS = 4
 #: A timestamp that was rounded to milliseconds is closer than this to its tid.
 ROUNDING_SECONDS = 0.002
@@ -61,6 +61,12 @@ class WrongPeriod(NamedTuple):
     def has_time(self, tid: bytes) -> bool:
         return self.start < tid <= self.end
 
+    def covers(self, other: WrongPeriod) -> bool:
+        """Return whether this period includes the times and the errors of `other`."""
+        has_times = self.start <= other.start and other.end <= self.end
+        has_errors = other.early <= self.early and other.late <= self.late
+        return has_times and has_errors and self.has_size == other.has_size
+
     def touches(self, other: WrongPeriod) -> bool:
         return self.start <= other.end and other.start <= self.end
 
@@ -79,7 +85,7 @@ def find_cutoff(requested: bytes, periods: Iterable[WrongPeriod], confirmed_at: 
     in several steps, so the adjacent steps that follow count too.
     """
     cutoff, periods = requested, list_unconfirmed(periods, confirmed_at)
-    steps = [each for each in _list_adjacent(requested, periods) if each.is_step_forwards]
+    steps = [each for each in _list_adjacent(requested, periods, MAX_CHAINED_PERIODS) if each.is_step_forwards]
     for period in sorted(periods, key=lambda each: each.end, reverse=True):
         if period.has_time(cutoff) or (period in steps and cutoff <= period.end):
             # After a step forwards, the clock from which `requested` was derived may be the one that is wrong.
@@ -147,17 +153,19 @@ def time_to_tid(
 
 
 def _find_doubt(requested: bytes, periods: Periods) -> WrongPeriod | None:
-    """Return the periods at a time as one. A clock may be set in several steps, so adjacent errors count too."""
-    near = _list_adjacent(requested, periods)
+    """Return the periods at a time as one. A clock may be set in any number of steps, so all errors add up."""
+    near = _list_adjacent(requested, periods, len(periods))
     return _add_up(near) if near else None
 
 
-def _list_adjacent(requested: bytes, periods: Periods) -> list[WrongPeriod]:
-    """Return the periods at a time, and a limited chain of adjacent periods of known size."""
+def _list_adjacent(requested: bytes, periods: Periods, links: int) -> list[WrongPeriod]:
+    """Return the periods at a time, and up to `links` adjacent periods of known size on either side."""
     near = [each for each in periods if each.has_time(requested)]
-    for _ in range(MAX_CHAINED_PERIODS if near else 0):
-        doubt = _add_up(near)
+    for _ in range(links if near else 0):
+        doubt, count = _add_up(near), len(near)
         near += [each for each in periods if each.has_size and each.touches(doubt) and each not in near]
+        if len(near) == count:
+            break
     return near
 
 
@@ -187,8 +195,7 @@ def merge_periods(periods: Iterable[WrongPeriod]) -> Periods:
         periods, key=lambda each: (each.start, -int.from_bytes(each.end), -each.early, -each.late)
     ):
         for number, each in enumerate(merged):
-            is_covered = period.end <= each.end and period.early <= each.early and period.late <= each.late
-            if is_covered and period.has_size == each.has_size:
+            if each.covers(period):
                 break
             if period.start <= each.end and period[2:] == each[2:] and each.early in (0, UNKNOWN_ERROR):
                 merged[number] = each._replace(end=period.end)

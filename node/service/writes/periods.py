@@ -3,6 +3,9 @@
 There are two kinds of evidence: the last tid is ahead of the clock, or the clock steps against the monotonic
 clock. Neither shows which side is wrong, so a period covers both. It shrinks only if the clock steps back to
 where it was, which shows that the time between the two steps was wrong.
+
+That return does not show that the clock was right before the two steps. So the period of each further step reaches
+back to the last step that was not cancelled. The periods then form one chain, whose errors add up.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.proto import PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.periods import MAX_CHAINED_PERIODS
+from raftstorage.proto.periods import WrongPeriod, decode_periods
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -52,6 +55,9 @@ class _Check(NamedTuple):
         offset: The clock minus the machine's uptime.
         last: The last tid.
         since: The last tid when the clock last stepped or was confirmed, or when the term began.
+            A step that the clock has taken back does not count.
+        is_chained: `since` is the tid of a step, whose period the next period must touch.
+        before_step: The values of `since` and `is_chained` before the latest step.
     """
 
     term: int
@@ -59,10 +65,16 @@ class _Check(NamedTuple):
     last: bytes
     since: bytes
     report: ClockReport
+    is_chained: bool = False
+    before_step: tuple[bytes, bool] | None = None
 
 
 def _is_overruled_drift(check: _Check, seconds: float) -> bool:
     return check.report.is_confirmed and abs(seconds) <= MAX_OVERRULED_DRIFT_SECONDS
+
+
+def _is_return(step: pb.PeriodsCommand.Step, seconds: float) -> bool:
+    return abs(step.seconds + seconds) <= MAX_CLOCK_SKEW_SECONDS
 
 
 def _is_caused_by(step: pb.PeriodsCommand.Step, last: bytes, now: float) -> bool:
@@ -118,11 +130,15 @@ class PeriodRecorder:
         if abs(seconds) > MIN_STEP_SECONDS and not _is_overruled_drift(previous, seconds):
             log.warning("the clock has stepped by %+.0f s", seconds)
             self._record_step(command, previous, check, now, seconds)
+            if not _is_return(stored.step, seconds):
+                check = check._replace(is_chained=True, before_step=(previous.since, previous.is_chained))
+            elif previous.before_step:
+                check = check._replace(since=previous.before_step[0], is_chained=previous.before_step[1])
         else:
             if stored.step.seconds > 0 and now < stored.step.at - MAX_CLOCK_SKEW_SECONDS:
                 self._cancel_step(command, now)  # the clock returned during a restart or a change of leader
             if not check.report.is_confirmed:
-                check = check._replace(since=previous.since)
+                check = previous._replace(offset=check.offset, last=last, report=check.report)
         if state.periods.confirmed_at > now + MAX_CLOCK_SKEW_SECONDS:
             command.confirmed_at = 0.0  # the operator has confirmed a clock that was ahead
         self._previous = check
@@ -133,7 +149,7 @@ class PeriodRecorder:
         self, command: pb.PeriodsCommand, previous: _Check, check: _Check, now: float, seconds: float
     ) -> None:
         step, current, before = command.step, command.current, now - seconds
-        is_return = abs(step.seconds + seconds) <= MAX_CLOCK_SKEW_SECONDS
+        is_return = _is_return(step, seconds)
         if seconds > 0 and current.tid and check.last <= timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS):
             # The tids only seemed to be ahead, because the clock was behind.
             if is_return and step.tid <= current.tid:
@@ -143,24 +159,21 @@ class PeriodRecorder:
         if is_return:
             self._cancel_step(command, now)
             return
-        size, earlier = ceil(abs(seconds)), pb.WrongPeriod()
+        size = ceil(abs(seconds))
         if step.HasField("period"):
-            earlier.CopyFrom(step.period)
             command.ended.periods.append(step.period)
-            if seconds > 0 and step.seconds > 0 and step.period.start >= previous.since:
-                size += step.period.error.early_seconds  # the new period replaces the one that it contains
         total = step.total_seconds + seconds
         step.CopyFrom(pb.PeriodsCommand.Step(tid=previous.last, at=now, seconds=seconds, total_seconds=total))
         if seconds > 0 and not previous.report.is_confirmed:
             step.period.start, step.period.end = previous.since, max(check.last, timestamp_tid(now))
             step.period.error.early_seconds = size
-        elif seconds < 0 and (check.last != previous.since or earlier.error.late_seconds):
+        elif seconds < 0 and (check.last != previous.since or previous.is_chained):
             start = self._find_start(check, now, -seconds, previous.since)
-            step.period.start, step.period.end = start, max(check.last, timestamp_tid(before))
-            if start <= earlier.start or step.period.end <= earlier.end:
-                # Of two nested periods, only the larger error may be stored, so it must include the other error.
-                size += min(earlier.error.late_seconds, MAX_CHAINED_PERIODS * size)
+            step.period.start = min(start, previous.since) if previous.is_chained else start
+            step.period.end = max(check.last, timestamp_tid(before))
             step.period.error.early_seconds = step.period.error.late_seconds = size
+        if step.HasField("period"):
+            self._add_nested_errors(command, step.period)
         if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
             command.ended.periods.extend([step.period] if step.HasField("period") else [])
             step.CopyFrom(pb.PeriodsCommand.Step())
@@ -174,6 +187,19 @@ class PeriodRecorder:
         )
         period.error.early_seconds = period.error.late_seconds = size
         command.step.CopyFrom(pb.PeriodsCommand.Step())
+
+    def _add_nested_errors(self, command: pb.PeriodsCommand, period: pb.WrongPeriod) -> None:
+        """Merging drops a period that another period covers, so give `period` the errors of both."""
+        error = period.error
+        others = {*decode_periods(self._driver.engine.state.periods.ended), *decode_periods(command.ended)}
+        while True:
+            new = WrongPeriod(period.start, period.end, error.early_seconds, error.late_seconds)
+            nested = {each for each in others if each.start < each.end and (each.covers(new) or new.covers(each))}
+            if not nested:
+                return
+            others -= nested
+            error.early_seconds += max(each.early for each in nested)
+            error.late_seconds += max(each.late for each in nested) if new.late else 0
 
     def _update_current(self, command: pb.PeriodsCommand, check: _Check, now: float) -> None:
         """Begin, extend or end the period in which the last tid is ahead of the clock."""

@@ -238,3 +238,37 @@ def test_the_steps_of_one_correction_add_up(errors: tuple[int, ...], commits: bo
     node.set_error(0)
     node.run(8)
     check_times_and_cutoffs(node)
+
+
+@pytest.mark.parametrize("steps", [6, 12])
+def test_a_refusal_counts_every_step_of_a_long_correction(steps: int) -> None:
+    node = MockNode(-steps * HOUR)
+    node.run(1)
+    for remaining in reversed(range(steps)):
+        node.run(20 if remaining == steps - 1 else 0, commits=False)
+        node.set_error(-remaining * HOUR)
+        node.run(1 / 6)
+    node.list_refused()
+
+
+def run_nested_steps(seed: int, depth: int) -> None:
+    node, rng = MockNode(), random.Random(seed)
+    node.run(3)
+    for _ in range(3):
+        for error in (*rng.choices([2, -2, 7, -7], k=rng.choice(range(1, depth + 1))), 0):
+            node.set_error(error * HOUR)
+            for _ in range(2):
+                node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.5)
+        node.list_refused()
+
+
+# With these seeds, a clock returns to a time that is itself wrong, or a step follows a time without commits.
+@pytest.mark.parametrize("seed", [6, 25, 69, 73, 106, 168, 209, 211, 236, 244])
+def test_a_wrong_clock_steps_again_before_it_is_corrected(seed: int) -> None:
+    run_nested_steps(seed, 3)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("depth", "seed"), product([3, 6], range(250)))
+def test_random_nested_steps(depth: int, seed: int) -> None:
+    run_nested_steps(seed, depth)
