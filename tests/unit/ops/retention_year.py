@@ -5,6 +5,7 @@ The oracle is `Site.commits`, the real time of every commit. Retention is checke
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from contextlib import ExitStack, closing
@@ -56,7 +57,8 @@ class Site(ExitStack):
         self.commits: dict[str, list[tuple[float, bytes]]] = {name: [] for name in NAMES}
         self._directory, self._uptime, self._awake = directory, 0.0, 0.0
         self._seen: set[object] = set()
-        self._changed = threading.Condition()
+        self._recorders: dict[object, periods.PeriodRecorder] = {}
+        self._files_lock = threading.Lock()
         self._secondary: Nodes | None = None
         self._has_jobs = has_jobs
         self._mock_clocks(monkeypatch)
@@ -65,16 +67,21 @@ class Site(ExitStack):
     def _mock_clocks(self, monkeypatch: pytest.MonkeyPatch) -> None:
         read_uptime, find_change = periods.read_uptime, periods.PeriodRecorder.find_change
         save_state = supervisor.Supervisor._save_state
+        init_recorder = periods.PeriodRecorder.__init__
+
+        def register_recorder(recorder: Any, driver: Any, *arguments: Any) -> None:
+            init_recorder(recorder, driver, *arguments)
+            self._recorders[driver.engine] = recorder
 
         def observe_recorder(recorder: Any, uptime: float) -> Any:
             if (change := find_change(recorder, uptime)) is None:
-                self._record_seen(recorder._driver.engine)
+                self._seen.add(recorder._driver.engine)
             return change
 
         def observe_supervisor(instance: Any, term: Any) -> None:
             save_state(instance, term)
             if instance.read_state() == term.saved:
-                self._record_seen(instance._driver)
+                self._seen.add(instance._driver)
 
         def compare_clocks(job: BackupJob) -> None:
             self._date_files()
@@ -83,8 +90,8 @@ class Site(ExitStack):
         monkeypatch.setattr(periods, "MIN_STEP_SECONDS", MAX_CLOCK_SKEW_SECONDS)
         monkeypatch.setattr(periods, "CHECK_INTERVAL_SECONDS", 0)
         monkeypatch.setattr(periods, "read_uptime", lambda: read_uptime() + self._uptime)
+        monkeypatch.setattr(periods.PeriodRecorder, "__init__", register_recorder)
         monkeypatch.setattr(periods.PeriodRecorder, "find_change", observe_recorder)
-        monkeypatch.setattr(supervisor, "TICK_SECONDS", 0.02)
         monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + self._awake))
         monkeypatch.setattr(supervisor.Supervisor, "_save_state", observe_supervisor)
         # Any job gives a node a trusted time. The test runs the commands itself, because they need its clocks.
@@ -95,11 +102,6 @@ class Site(ExitStack):
             )
         monkeypatch.setattr(BackupJob, "_compare_clocks", compare_clocks)
 
-    def _record_seen(self, observer: object) -> None:
-        with self._changed:
-            self._seen.add(observer)
-            self._changed.notify()
-
     def _add_nodes(self, name: str) -> Nodes:
         nodes = self.enter_context(closing(Nodes(self._directory / name, count=1)))
         nodes.wait_for_features()
@@ -107,7 +109,7 @@ class Site(ExitStack):
         return nodes
 
     def _date_files(self) -> None:
-        with self._changed:  # the databases are backed up concurrently
+        with self._files_lock:  # the databases are backed up concurrently
             self._clock.date_files(self.backup, self.real - self.store_lag)
 
     def advance(self, seconds: float, state: str = "running") -> None:
@@ -129,10 +131,22 @@ class Site(ExitStack):
         self._wait_until_seen()
 
     def _wait_until_seen(self) -> None:
-        driver = self.nodes.nodes[1].driver
-        observers = {*driver.databases.engines.values(), *[driver] * self._has_jobs}
-        with self._connect(self.nodes, "1"), self._changed:  # a node's timer starts with its first client
-            assert self._changed.wait_for(lambda: observers <= self._seen, 30)
+        """Run the nodes' periodic checks, without waiting for their timers, until they have nothing to record."""
+        nodes = [each.nodes[1] for each in (self.nodes, self._secondary) if each]
+        drivers = [node.driver for node in nodes if self._has_jobs]
+
+        async def tick() -> None:
+            while True:
+                engines = list(nodes[0].driver.databases.engines.values())
+                for engine in engines:
+                    self._recorders[engine].tick()
+                for node in nodes:
+                    await node._supervisor._tick()
+                if {*engines, *drivers} <= self._seen:
+                    return
+                await asyncio.sleep(0.001)  # a proposal is being committed
+
+        self.nodes.run(tick())
 
     def commit(self) -> None:
         for name, commits in self.commits.items():
