@@ -54,10 +54,9 @@ class _Check(NamedTuple):
     Attributes:
         offset: The clock minus the machine's uptime.
         last: The last tid.
-        since: The last tid when the clock last stepped or was confirmed, or when the term began.
-            A step that the clock has taken back does not count.
+        since: The last tid when the clock was last confirmed, or else at the last step that was not cancelled,
+            or else when the term began.
         is_chained: `since` is the tid of a step, whose period the next period must touch.
-        before_step: The values of `since` and `is_chained` before the latest step.
     """
 
     term: int
@@ -66,15 +65,15 @@ class _Check(NamedTuple):
     since: bytes
     report: ClockReport
     is_chained: bool = False
-    before_step: tuple[bytes, bool] | None = None
 
 
 def _is_overruled_drift(check: _Check, seconds: float) -> bool:
     return check.report.is_confirmed and abs(seconds) <= MAX_OVERRULED_DRIFT_SECONDS
 
 
-def _is_return(step: pb.PeriodsCommand.Step, seconds: float) -> bool:
-    return abs(step.seconds + seconds) <= MAX_CLOCK_SKEW_SECONDS
+def _resume_chain(check: _Check, step: pb.PeriodsCommand.Step) -> _Check:
+    """Make the next period reach back to `step`. A step of zero seconds only stores that tid."""
+    return check._replace(since=step.tid, is_chained=True) if step.tid else check
 
 
 def _is_caused_by(step: pb.PeriodsCommand.Step, last: bytes, now: float) -> bool:
@@ -123,22 +122,22 @@ class PeriodRecorder:
         state, now = self._driver.engine.state, self._clock()
         last = state.last_tid
         check = _Check(self._driver.term, now - uptime, last, last, self._report())
-        previous = self._previous if self._previous and self._previous.term == check.term else check
+        previous = self._previous
+        if previous is None or previous.term != check.term:
+            previous = _resume_chain(check, state.periods.step)
         stored = pb.PeriodsCommand(current=state.periods.current, step=state.periods.step)
         command = pb.PeriodsCommand(current=stored.current, step=stored.step)
         seconds = check.offset - previous.offset
         if abs(seconds) > MIN_STEP_SECONDS and not _is_overruled_drift(previous, seconds):
             log.warning("the clock has stepped by %+.0f s", seconds)
             self._record_step(command, previous, check, now, seconds)
-            if not _is_return(stored.step, seconds):
-                check = check._replace(is_chained=True, before_step=(previous.since, previous.is_chained))
-            elif previous.before_step:
-                check = check._replace(since=previous.before_step[0], is_chained=previous.before_step[1])
         else:
             if stored.step.seconds > 0 and now < stored.step.at - MAX_CLOCK_SKEW_SECONDS:
                 self._cancel_step(command, now)  # the clock returned during a restart or a change of leader
             if not check.report.is_confirmed:
                 check = previous._replace(offset=check.offset, last=last, report=check.report)
+        if command.step != stored.step:
+            check = _resume_chain(check, command.step)
         if state.periods.confirmed_at > now + MAX_CLOCK_SKEW_SECONDS:
             command.confirmed_at = 0.0  # the operator has confirmed a clock that was ahead
         self._previous = check
@@ -149,12 +148,12 @@ class PeriodRecorder:
         self, command: pb.PeriodsCommand, previous: _Check, check: _Check, now: float, seconds: float
     ) -> None:
         step, current, before = command.step, command.current, now - seconds
-        is_return = _is_return(step, seconds)
+        is_return = abs(step.seconds + seconds) <= MAX_CLOCK_SKEW_SECONDS
         if seconds > 0 and current.tid and check.last <= timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS):
             # The tids only seemed to be ahead, because the clock was behind.
             if is_return and step.tid <= current.tid:
                 current.period.start = step.tid
-            elif not step.tid:
+            elif not step.seconds:
                 current.period.start = max(current.period.start, self._find_tid_before(before))
         if is_return:
             self._cancel_step(command, now)
@@ -176,7 +175,7 @@ class PeriodRecorder:
             self._add_nested_errors(command, step.period)
         if abs(total) <= MAX_CLOCK_SKEW_SECONDS:  # the clock has returned in several steps
             command.ended.periods.extend([step.period] if step.HasField("period") else [])
-            step.CopyFrom(pb.PeriodsCommand.Step())
+            step.CopyFrom(pb.PeriodsCommand.Step(tid=previous.last))
 
     def _cancel_step(self, command: pb.PeriodsCommand, now: float) -> None:
         """Replace the step's period by the time for which the clock was wrong, which may be empty."""
@@ -186,7 +185,8 @@ class PeriodRecorder:
             start=start, end=start if last == start else max(last, timestamp_tid(now))
         )
         period.error.early_seconds = period.error.late_seconds = size
-        command.step.CopyFrom(pb.PeriodsCommand.Step())
+        remaining, link = command.step.total_seconds - command.step.seconds, command.step.period.start or start
+        command.step.CopyFrom(pb.PeriodsCommand.Step(tid=link, total_seconds=remaining))
 
     def _add_nested_errors(self, command: pb.PeriodsCommand, period: pb.WrongPeriod) -> None:
         """Merging drops a period that another period covers, so give `period` the errors of both."""

@@ -240,7 +240,7 @@ def test_the_steps_of_one_correction_add_up(errors: tuple[int, ...], commits: bo
     check_times_and_cutoffs(node)
 
 
-@pytest.mark.parametrize("steps", [6, 12])
+@pytest.mark.parametrize("steps", [8, 12])
 def test_a_refusal_counts_every_step_of_a_long_correction(steps: int) -> None:
     node = MockNode(-steps * HOUR)
     node.run(1)
@@ -251,7 +251,7 @@ def test_a_refusal_counts_every_step_of_a_long_correction(steps: int) -> None:
     node.list_refused()
 
 
-def run_nested_steps(seed: int, depth: int) -> None:
+def run_nested_steps(seed: int, depth: int, *, restarts: bool = False) -> None:
     node, rng = MockNode(), random.Random(seed)
     node.run(3)
     for _ in range(3):
@@ -259,6 +259,8 @@ def run_nested_steps(seed: int, depth: int) -> None:
             node.set_error(error * HOUR)
             for _ in range(2):
                 node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.5)
+                if restarts and rng.random() < 0.3:
+                    node.set_error(node.error, restarts=True)
         node.list_refused()
 
 
@@ -268,7 +270,26 @@ def test_a_wrong_clock_steps_again_before_it_is_corrected(seed: int) -> None:
     run_nested_steps(seed, 3)
 
 
+@pytest.mark.parametrize(("before", "after"), [((-7, -2), ()), ((-7,), (-2,)), ((-7, -2, -7), ()), ((7, -2), ())])
+def test_a_clock_that_was_set_back_stays_in_doubt_after_a_restart(
+    before: tuple[int, ...], after: tuple[int, ...]
+) -> None:
+    node = MockNode()
+    node.run(5)
+    for errors in before, (*after, 0):
+        node.set_error(node.error, restarts=True)
+        for error in errors:
+            node.set_error(error * HOUR)
+            node.run(10)
+    node.list_refused()
+
+
+@pytest.mark.parametrize("seed", [1, 4, 8, 20, 29, 55])
+def test_a_node_restarts_between_nested_steps(seed: int) -> None:
+    run_nested_steps(seed, 3, restarts=True)
+
+
 @pytest.mark.thorough
-@pytest.mark.parametrize(("depth", "seed"), product([3, 6], range(250)))
-def test_random_nested_steps(depth: int, seed: int) -> None:
-    run_nested_steps(seed, depth)
+@pytest.mark.parametrize(("depth", "restarts", "seed"), product([3, 6], [False, True], range(250)))
+def test_random_nested_steps(depth: int, restarts: bool, seed: int) -> None:
+    run_nested_steps(seed, depth, restarts=restarts)
