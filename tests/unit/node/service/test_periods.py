@@ -261,7 +261,7 @@ def run_nested_steps(seed: int, depth: int, *, restarts: bool = False) -> None:
                 node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.5)
                 if restarts and rng.random() < 0.3:
                     node.set_error(node.error, restarts=True)
-        node.list_refused()
+        check_times_and_cutoffs(node)
 
 
 # With these seeds, a clock returns to a time that is itself wrong, or a step follows a time without commits.
