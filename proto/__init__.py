@@ -82,6 +82,8 @@ DISCARD_UPLOADS_LEVEL = 14
 CONFIRMED_TIME_LEVEL = 15
 #: From this feature level on, the beginning of the first epoch does not count as a complete pass of the offloader.
 FIRST_PASS_LEVEL = 15
+#: From this feature level on, the catalog counts each database's renames, and records when it got its name.
+NAME_RECORDS_LEVEL = 15
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

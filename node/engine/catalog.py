@@ -22,7 +22,7 @@ from raftstorage.node.engine.kv import Change, KeySpace
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.slots import SLOT_COUNT
 from raftstorage.node.engine.state import SharedState
-from raftstorage.proto import INITIAL_RESTORE_LEVEL, QUOTAS_LEVEL
+from raftstorage.proto import INITIAL_RESTORE_LEVEL, NAME_RECORDS_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_name, is_default_name
 
@@ -30,8 +30,6 @@ from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_
 MAX_DATABASES = 1000
 #: Number of changes whose request ids are remembered, to detect retries.
 MAX_REQUEST_IDS = 1000
-#: From this feature level on, the catalog counts each database's renames, and records when it got its name.
-NAME_RECORDS_LEVEL = 15
 
 _PREFIX = b"catalog:"
 _ROW_KEY, _LAST_NUMBER_KEY, _REQUEST_KEY = _PREFIX + b"row:", _PREFIX + b"last", _PREFIX + b"request:"

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 
 import grpc
 from raftstorage.node.engine.catalog import (
-    NAME_RECORDS_LEVEL,
     CatalogError,
     DatabaseExists,
     DatabaseRow,
@@ -24,7 +23,7 @@ from raftstorage.node.service.database_names import RequestedName, readable_rows
 from raftstorage.node.service.initial_restore import awaits_restore
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.writes.subscriptions import site_status, subscriber_statuses
-from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
+from raftstorage.proto import DATABASES_LEVEL, NAME_RECORDS_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_valid_name
 from raftstorage.proto.storage_pb2 import (
