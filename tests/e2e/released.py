@@ -18,8 +18,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DATA = ROOT / "tests" / "released"
-#: The commits of the first release, and of the previous release (0.3.0).
-OLDEST, PREVIOUS = "5f140a9", "5cdf5d03"
+#: The commits of the first release, and of the previous release (0.4.0).
+OLDEST, PREVIOUS = "5f140a9", "ae4fd585"
 
 
 @dataclass(frozen=True)
