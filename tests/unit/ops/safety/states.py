@@ -27,6 +27,7 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.utils import p64
 
 from tests.support.ledger import run
+from tests.support.polling import wait_for
 from tests.unit.ops.backups.object_store import Fault
 from tests.unit.ops.safety.world import NAMES, SAVED, SHOP
 
@@ -225,7 +226,12 @@ def node_clock_ahead(world):
     """The only node's mock clock has jumped 400 days ahead. The commands and the stores have the right time."""
     yield
     world.is_run_held_back = True  # the run learns of the step, which moves its cutoff back
-    world.nodes.nodes[1]._clock.wall_clock = lambda: time.time() + 400 * 86400
+    node = world.nodes.nodes[1]
+    node._clock.wall_clock = lambda: time.time() + 400 * 86400
+    # The node checks its clock periodically, and its timer starts with its first client.
+    engines = node.driver.databases.engines.values()
+    with world.connect(SHOP):
+        wait_for(lambda: all(each.state.periods.step.seconds for each in engines), "the step to be recorded")
 
 
 def slow_store_clock(world):
