@@ -88,7 +88,7 @@ def confirm_and_catch_up(site: Site) -> None:
     before = site.read_findings()
     shown = command(*confirm, "--days", KEEP_DAYS, "--dry-run")
     assert shown.count("would remove") == 2
-    assert "drop 2080" in shown
+    assert "drop 2080-" in shown or "drop 2081-" in shown  # a year crosses into 2081
     with pytest.raises(ValueError, match="nothing was changed"):
         command(*confirm, text="no\n")
     assert len(site.read_findings()) == len(before)
