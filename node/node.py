@@ -23,7 +23,7 @@ from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 from raftstorage.node.datadir.startup import open_durable_state, skip_terms
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.membership.bootstrap import check_member_list, resolve_identity
 from raftstorage.node.membership.discovery import discover_leader

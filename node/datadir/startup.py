@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from raftstorage.node.datadir.disk_space import disk_usage, release_ballast
 from raftstorage.node.datadir.identity import NodeDirectory, NodeIdentity
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.rocksdb import CACHE_BYTES, open_store
+from raftstorage.node.engine.store.rocksdb import CACHE_BYTES, open_store
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, HardState

@@ -18,10 +18,10 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from raftstorage.node.engine.kv import Change, KeySpace
 from raftstorage.node.engine.schema import seal, unseal
-from raftstorage.node.engine.slots import SLOT_COUNT
 from raftstorage.node.engine.state import SharedState
+from raftstorage.node.engine.store.kv import Change, KeySpace
+from raftstorage.node.engine.store.slots import SLOT_COUNT
 from raftstorage.proto import INITIAL_RESTORE_LEVEL, NAME_RECORDS_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE, MAX_NAME_CHARS, check_name, is_default_name

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, NoReturn, cast
 
-from raftstorage.node.engine.gaps import GAPS_KEY, Gaps
-from raftstorage.node.engine.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
+from raftstorage.node.engine.reads.gaps import GAPS_KEY, Gaps
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     FILLING_KEY,
@@ -20,7 +19,8 @@ from raftstorage.node.engine.schema import (
     seal_state,
     unseal,
 )
-from raftstorage.node.engine.slots import SlotStore
+from raftstorage.node.engine.store.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
+from raftstorage.node.engine.store.slots import SlotStore
 from raftstorage.node.engine.types import DatabaseDropped, EngineError, Pack
 from raftstorage.node.raft.membership import Membership
 from raftstorage.proto import storage_pb2 as pb

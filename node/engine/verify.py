@@ -14,14 +14,15 @@ import itertools
 from collections.abc import Callable, Generator, Iterator
 
 import google_crc32c
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
+from raftstorage.node.engine.blob_data.tier import Tier
 from raftstorage.node.engine.catalog import scan_catalog_items
-from raftstorage.node.engine.chunk_store import ChunkStore
-from raftstorage.node.engine.fragment_cleanup import Fragments
-from raftstorage.node.engine.gaps import GAPS_KEY
-from raftstorage.node.engine.gc_marks import scan_mark_items
-from raftstorage.node.engine.kv import KeySpace
-from raftstorage.node.engine.pack import KEEP_GARBAGE_KEY, PACK_KEY
-from raftstorage.node.engine.reader import MAX_ID, Reader
+from raftstorage.node.engine.commits.fragment_cleanup import Fragments
+from raftstorage.node.engine.copies.subscriptions import scan_subscription_items
+from raftstorage.node.engine.packing.gc_marks import scan_mark_items
+from raftstorage.node.engine.packing.pack import KEEP_GARBAGE_KEY, PACK_KEY
+from raftstorage.node.engine.reads.gaps import GAPS_KEY
+from raftstorage.node.engine.reads.reader import MAX_ID, Reader
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     EPOCHS_KEY,
@@ -47,8 +48,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.subscriptions import scan_subscription_items
-from raftstorage.node.engine.tier import Tier
+from raftstorage.node.engine.store.kv import KeySpace
 from raftstorage.node.engine.types import EngineError, OperationInterrupted, PackedError
 from raftstorage.proto.records import scan, unwrap_in_steps
 

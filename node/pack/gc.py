@@ -19,7 +19,7 @@ from functools import cache
 from itertools import islice
 
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.gc_marks import MAX_PAGES_PER_COMMAND, PAGE_BYTES
+from raftstorage.node.engine.packing.gc_marks import MAX_PAGES_PER_COMMAND, PAGE_BYTES
 from raftstorage.node.engine.types import Z64, MarkedPage
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.state import ReplicatedLog

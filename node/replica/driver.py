@@ -22,9 +22,9 @@ from raftstorage.node.engine.addressing import (
     is_joint_commit,
     split_joint_commit,
 )
+from raftstorage.node.engine.copies.epochs import LEADER_ID_BYTES
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.epochs import LEADER_ID_BYTES
-from raftstorage.node.engine.kv import KeyValueStore
+from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.membership import Change, Membership

@@ -17,8 +17,8 @@ from typing import TypeVar
 
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import KeyValueStore
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.kv import KeyValueStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Checkpoint, EngineError, EngineWriteError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot, SnapshotBase

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
+from raftstorage.node.engine.blob_data.tier import FENCED, find_defect
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.tier import FENCED, find_defect
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.database import DatabaseDriver

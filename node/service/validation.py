@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 import google_crc32c
 from google.protobuf.message import DecodeError
-from raftstorage.node.engine.pack import MAX_COLLECTED_OIDS
-from raftstorage.node.engine.validation import has_valid_blob
+from raftstorage.node.engine.commits.validation import has_valid_blob
+from raftstorage.node.engine.packing.pack import MAX_COLLECTED_OIDS
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.rpc.limits import MAX_REQUEST_BATCH_BYTES
 from raftstorage.node.transactions.errors import failure

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.rocksdb import open_store
+from raftstorage.node.engine.store.rocksdb import open_store
 
 from tests.bench.harness import heading, measure_alternately, row
 from tests.unit.node.engine.blob_commands import commit

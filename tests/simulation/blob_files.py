@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from raftstorage.node.engine.blob_files import SUFFIX, LogSegment
+from raftstorage.node.engine.store.blob_files import SUFFIX, LogSegment
 
 from tests.simulation.disk import SimFiles, _File
 from tests.simulation.model_disk import ModelDisk

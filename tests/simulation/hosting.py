@@ -13,7 +13,7 @@ from typing import TypeVar
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.engine.addressing import command_prefix, database_number, is_catalog_entry
 from raftstorage.node.engine.catalog import DatabaseRow
-from raftstorage.node.engine.kv import NAMED_FAMILIES
+from raftstorage.node.engine.store.kv import NAMED_FAMILIES
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader
 from raftstorage.node.transactions.joint import MIN_JOIN_TIMEOUT_SECONDS

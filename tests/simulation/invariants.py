@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from raftstorage.node.engine.addressing import database_number
-from raftstorage.node.engine.linked_files import LinkedFiles
+from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.types import ApplyResult, EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, LogDiverged, Message, MessageType, Persist, Role, RoleChange

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import grpc
 from raftstorage.client.cluster.session import EOF
-from raftstorage.node.engine.blob_files import SUFFIX
+from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import Checkpoint, EngineError
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.snapshots import SnapshotService

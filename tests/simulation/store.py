@@ -9,9 +9,9 @@ from typing import TypeAlias
 
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.pack import Packs
+from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
 from raftstorage.proto import SITES_LEVEL

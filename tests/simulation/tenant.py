@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from raftstorage.client.cluster.replicas import Replicas
 from raftstorage.node.engine.addressing import database_number, is_joint_commit, split_joint_commit
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.reader import MAX_ID
+from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.types import Entry, EntryKind
 

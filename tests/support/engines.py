@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
-from raftstorage.node.engine.kv import KeyValueStore
-from raftstorage.node.engine.rocksdb import CACHE_BYTES, open_store
+from raftstorage.node.engine.store.kv import KeyValueStore
+from raftstorage.node.engine.store.rocksdb import CACHE_BYTES, open_store
 from raftstorage.node.engine.types import ApplyResult, Checkpoint
 from raftstorage.node.raft.types import Entry
 

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from raftstorage.node.engine.blob_files import BlobFiles, LogSegment
-from raftstorage.node.engine.kv import ALL_FAMILIES, Change, DeleteRange, FamilyRange
+from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment
+from raftstorage.node.engine.store.kv import ALL_FAMILIES, Change, DeleteRange, FamilyRange
 
 
 class NoBlobFiles:

@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Generator
 from itertools import filterfalse, islice
 
+from raftstorage.node.engine.copies.periods import list_periods
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.periods import list_periods
-from raftstorage.node.engine.reader import MAX_ID
+from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, ScanPosition, append_page
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.transactions.errors import failure_event

@@ -15,8 +15,8 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
-from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import seal, unseal
+from raftstorage.node.engine.store.rocksdb import RocksStore
 
 from tests.support.commands import run_command
 

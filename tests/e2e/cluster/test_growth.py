@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.node.engine.blob_files import SUFFIX
+from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.snapshots.install import current_database
 from raftstorage.ops.local import ClusterError, LocalCluster
 from ZODB.utils import maxtid, z64

@@ -21,7 +21,7 @@ import psutil
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.session import MAX_BATCH_BYTES
-from raftstorage.node.engine import rocksdb
+from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.peers.stream import MAX_QUEUE_BYTES
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, NEW_WRITES_LIMIT
 from raftstorage.node.service.validation import DEFAULT_CALL_LIMIT

@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
-from raftstorage.node.engine import linked_files
-from raftstorage.node.engine.blobs import Blobs, MissingUpload
+from raftstorage.node.engine.blob_data import linked_files
+from raftstorage.node.engine.blob_data.blobs import Blobs, MissingUpload
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.schema import StoredBlob
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult, Checkpoint
 from raftstorage.node.transactions.uploads import UploadScheduler, _blob_stored, _Chunk
 from raftstorage.proto import storage_pb2 as pb

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftstorage.node.engine.apply import Commits
-from raftstorage.node.engine.batch import WriteBatch
-from raftstorage.node.engine.reader import Reader
+from raftstorage.node.engine.commits.apply import Commits
+from raftstorage.node.engine.commits.batch import WriteBatch
+from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, HardState
 from raftstorage.node.replica.driver import Driver

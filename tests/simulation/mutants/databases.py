@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager
 from unittest import mock
 
 from raftstorage.client.cluster import session
-from raftstorage.node.engine import linked_files
 from raftstorage.node.engine.addressing import database_number
+from raftstorage.node.engine.blob_data import linked_files
 from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.state import EngineState

@@ -8,10 +8,10 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.pack import Packs, RemovalProgress
+from raftstorage.node.engine.copies.subscriptions import Subscriptions
+from raftstorage.node.engine.packing.pack import Packs, RemovalProgress
 from raftstorage.node.engine.schema import read_record_header
-from raftstorage.node.engine.subscriptions import Subscriptions
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult, MarkedPage, Pack
 from raftstorage.node.pack.gc import GarbageCollector, MarkBitmap
 from raftstorage.node.pack.packer import Packer, SubscriberWaitPolicy

@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import IO, Any
 from unittest import mock
 
-from raftstorage.node.engine.chunk_store import blob_deletions
-from raftstorage.node.engine.tier import Tier
+from raftstorage.node.engine.blob_data.chunk_store import blob_deletions
+from raftstorage.node.engine.blob_data.tier import Tier
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.tier import offloader, transfer
 from raftstorage.ops.tier.cluster import Epoch, TierCluster

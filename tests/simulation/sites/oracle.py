@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.reader import MAX_ID
+from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.types import Pack, PackedError, ScanPosition, append_page
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from raftstorage.node.datadir import identity
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory, NodeIdentity
-from raftstorage.node.engine import rocksdb, schema
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine import schema
+from raftstorage.node.engine.store import rocksdb
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.main import EXIT_OPTIONS, main
 from raftstorage.node.options import OptionError, parse_versions

@@ -32,7 +32,7 @@ from raftstorage.client.cluster.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, NoSuchDatabase
 from raftstorage.client.storage.commit import joint, tpc
 from raftstorage.client.storage.errors import InvalidRequest
-from raftstorage.node.engine.blobs import Blobs, MissingUpload
+from raftstorage.node.engine.blob_data.blobs import Blobs, MissingUpload
 from raftstorage.node.pack.packer import Packer
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.proto import storage_pb2 as pb

@@ -37,7 +37,7 @@ from raftstorage.node.datadir.disk_space import DiskUsage
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory, NodeIdentity
 from raftstorage.node.embedded import log_writer
 from raftstorage.node.embedded import node as node_module
-from raftstorage.node.engine.reader import Reader
+from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, HardState

@@ -17,10 +17,10 @@ from raftstorage.client.errors import BlobDamaged
 from raftstorage.node.datadir import startup
 from raftstorage.node.datadir.identity import NodeDirectory
 from raftstorage.node.datadir.startup import DurableState, open_durable_state
-from raftstorage.node.engine.blob_files import SUFFIX, LinkedBlobFiles
-from raftstorage.node.engine.blobs import Blobs
+from raftstorage.node.engine.blob_data.blobs import Blobs
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import EPOCHS_FORMAT, STATE_KEY, read_state
+from raftstorage.node.engine.store.blob_files import SUFFIX, LinkedBlobFiles
 from raftstorage.node.engine.types import EngineError
 
 from tests.support.commits import commit_blob

@@ -7,7 +7,7 @@ from typing import Any
 
 import google_crc32c
 from hypothesis import strategies as st
-from raftstorage.node.engine.blobs import MAX_EXPIRED_PER_COMMAND
+from raftstorage.node.engine.blob_data.blobs import MAX_EXPIRED_PER_COMMAND
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from raftstorage.node.engine.kv import Change
+from raftstorage.node.engine.store.kv import Change
 
 from tests.support.memory_store import MemoryStore
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 from raftstorage.node.engine import state
-from raftstorage.node.engine.apply import CheckedCommit
+from raftstorage.node.engine.commits.apply import CheckedCommit
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.reader import MAX_ID
+from raftstorage.node.engine.reads.reader import MAX_ID
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import storage_pb2 as pb
 

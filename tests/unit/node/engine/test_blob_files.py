@@ -4,7 +4,7 @@ from contextlib import closing
 from unittest import mock
 
 import pytest
-from raftstorage.node.engine import blob_files
+from raftstorage.node.engine.store import blob_files
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 import rocksdict
-from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.blobs import MAX_EXPIRED_PER_COMMAND
-from raftstorage.node.engine.kv import Change, DeleteRange
+from raftstorage.node.engine.blob_data.blobs import MAX_EXPIRED_PER_COMMAND
 from raftstorage.node.engine.schema import blob_key, read_record_header
+from raftstorage.node.engine.store import rocksdb
+from raftstorage.node.engine.store.kv import Change, DeleteRange
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb

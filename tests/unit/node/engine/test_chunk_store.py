@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from raftstorage.node.engine.blob_files import SUFFIX
 from raftstorage.node.engine.schema import COPIED_CHUNKS_FORMAT, LINKED_CHUNKS_FORMAT, STATE_KEY, read_state
+from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind

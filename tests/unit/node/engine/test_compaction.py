@@ -13,8 +13,9 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.datadir.disk_space import default_reserve
-from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.compaction import (
+from raftstorage.node.engine.packing.reclaim import MAX_WASTED_BYTES
+from raftstorage.node.engine.store import rocksdb
+from raftstorage.node.engine.store.compaction import (
     BLOB_GC_CUTOFF_OPTION,
     KeyRange,
     Table,
@@ -22,8 +23,7 @@ from raftstorage.node.engine.compaction import (
     space_needed,
     split_range,
 )
-from raftstorage.node.engine.reclaim import MAX_WASTED_BYTES
-from raftstorage.node.engine.rocksdb import table_bytes
+from raftstorage.node.engine.store.rocksdb import table_bytes
 from raftstorage.node.engine.types import EngineError, OperationInterrupted
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb

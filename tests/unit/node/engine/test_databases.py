@@ -12,8 +12,8 @@ import pytest
 from raftstorage.node.engine import state
 from raftstorage.node.engine.addressing import command_prefix, database_number
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.reader import MAX_ID
-from raftstorage.node.engine.rocksdb import open_store
+from raftstorage.node.engine.reads.reader import MAX_ID
+from raftstorage.node.engine.store.rocksdb import open_store
 from raftstorage.node.engine.types import Z64, DatabaseDropped, EngineError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import NAMED_OID_LIMIT

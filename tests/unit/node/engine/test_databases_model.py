@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from raftstorage.node.engine.blob_files import SUFFIX
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
 from raftstorage.node.engine.catalog import Catalog
-from raftstorage.node.engine.chunk_store import ChunkStore
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.kv import NAMED_FAMILIES
-from raftstorage.node.engine.reader import MAX_ID
-from raftstorage.node.engine.rocksdb import open_store
+from raftstorage.node.engine.reads.reader import MAX_ID
+from raftstorage.node.engine.store.blob_files import SUFFIX
+from raftstorage.node.engine.store.kv import NAMED_FAMILIES
+from raftstorage.node.engine.store.rocksdb import open_store
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.wal import Wal
 from raftstorage.proto import storage_pb2 as pb

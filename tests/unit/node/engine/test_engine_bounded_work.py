@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 from raftstorage.node.engine import schema
-from raftstorage.node.engine.reader import MAX_CHANGED_BYTES, MAX_HISTORY_BYTES, MAX_HISTORY_ITEMS, MAX_PAGE_ITEMS
+from raftstorage.node.engine.reads.reader import (
+    MAX_CHANGED_BYTES,
+    MAX_HISTORY_BYTES,
+    MAX_HISTORY_ITEMS,
+    MAX_PAGE_ITEMS,
+)
 from raftstorage.node.engine.types import Z64, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from raftstorage.node.engine.kv import FAMILIES, Change
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.kv import FAMILIES, Change
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 

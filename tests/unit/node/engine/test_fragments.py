@@ -14,10 +14,11 @@ from google.protobuf.message import DecodeError
 from hypothesis import event
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
-from raftstorage.node.engine import apply, schema
-from raftstorage.node.engine.chunk_store import ChunkStore
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine import schema
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
+from raftstorage.node.engine.commits import apply
 from raftstorage.node.engine.schema import read_record_header, read_transaction_header, seal
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import MAX_CONFLICTS, ApplyResult, EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind

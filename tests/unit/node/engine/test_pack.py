@@ -1,7 +1,7 @@
 """A pack keeps live data despite orphaned fragments, malformed commands and corrupt progress."""
 
 import pytest
-from raftstorage.node.engine.pack import MAX_COLLECTED_OIDS
+from raftstorage.node.engine.packing.pack import MAX_COLLECTED_OIDS
 from raftstorage.node.engine.schema import seal
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import storage_pb2 as pb

@@ -15,10 +15,10 @@ from unittest import mock
 
 import google_crc32c
 import pytest
-from raftstorage.node.engine import rocksdb
-from raftstorage.node.engine.kv import FAMILIES, KeyValueStore
-from raftstorage.node.engine.rocksdb import RocksStore
 from raftstorage.node.engine.schema import FORMAT
+from raftstorage.node.engine.store import rocksdb
+from raftstorage.node.engine.store.kv import FAMILIES, KeyValueStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Z64, Checkpoint, EngineError, EngineWriteError
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
@@ -319,7 +319,7 @@ from pathlib import Path
 def check():
     assert not store._flush_lock.locked(), "the interpreter ends in the midst of the flush"
 
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 store = RocksStore(Path(sys.argv[1]))
 for number in range(16):
     store.write([("data", bytes([number]), bytes(1 << 20))])

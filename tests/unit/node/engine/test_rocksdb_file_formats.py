@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
-from raftstorage.node.engine import rocksdb
+from raftstorage.node.engine.store import rocksdb
 
 from tests.support.engines import RocksEngine
 from tests.unit.node.engine.commands import change, feed, in_fragments

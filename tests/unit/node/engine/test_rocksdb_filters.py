@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 import rocksdict
-from raftstorage.node.engine import rocksdb, rocksdb_cursor
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store import rocksdb, rocksdb_cursor
+from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.rocksdb import RocksStore
 
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.commands import p64

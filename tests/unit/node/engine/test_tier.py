@@ -6,8 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from raftstorage.node.engine.blob_data.tier import FENCED
 from raftstorage.node.engine.schema import OFFLOADED_FORMAT
-from raftstorage.node.engine.tier import FENCED
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import FIRST_PASS_LEVEL

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.engine.verify import scan_batches
 

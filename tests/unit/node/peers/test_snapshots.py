@@ -13,7 +13,7 @@ import grpc
 import grpc.aio
 import pytest
 import rocksdict
-from raftstorage.node.engine.rocksdb import RocksStore
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.peers.handshake import HelloRefused, RefusalKind
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from raftstorage.node.engine.kv import KeyValueStore
+from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.engine.types import EngineError, EngineWriteError
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raftstorage.node.engine.periods import apply_periods, list_periods
+from raftstorage.node.engine.copies.periods import apply_periods, list_periods
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.proto import storage_pb2 as pb

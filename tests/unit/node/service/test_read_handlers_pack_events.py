@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
-from raftstorage.node.engine.subscriptions import Subscriptions
+from raftstorage.node.engine.copies.subscriptions import Subscriptions
 from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb

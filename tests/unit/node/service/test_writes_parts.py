@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 from raftstorage.node.datadir.disk_space import SpaceLevel
-from raftstorage.node.engine import apply
+from raftstorage.node.engine.commits import apply
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service import validation
 from raftstorage.node.service.validation import SessionLimits

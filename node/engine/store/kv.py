@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
-from raftstorage.node.engine.blob_files import BlobFiles
+from raftstorage.node.engine.store.blob_files import BlobFiles
 
 
 class DeleteRange(NamedTuple):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from google.protobuf.message import DecodeError
-from raftstorage.node.engine.apply import CheckedCommit
+from raftstorage.node.engine.commits.apply import CheckedCommit
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.kv import Change
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
 from raftstorage.proto import storage_pb2 as pb

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.schema import EPOCHS_FORMAT, EPOCHS_KEY, LEADER_ID_KEY, seal, unseal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb

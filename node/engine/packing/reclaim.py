@@ -10,12 +10,12 @@ import itertools
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.linked_files import LinkedFiles
 from raftstorage.node.engine.schema import seal, unseal
-from raftstorage.node.engine.slots import slot_ranges
 from raftstorage.node.engine.state import SharedState
+from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.slots import slot_ranges
 from raftstorage.node.engine.types import EngineError, OperationInterrupted
 
 #: Disk space is reclaimed once this many bytes have been deleted outside of packs.

@@ -10,8 +10,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from typing import NamedTuple
 
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.schema import seal, unseal
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.proto.tids import next_tid
 
 GAPS_KEY = b"gaps"

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.state import EngineState, SharedState
+from raftstorage.node.engine.store.kv import Change
 
 
 class WriteBatch:

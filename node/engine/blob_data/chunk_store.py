@@ -14,8 +14,7 @@ import os
 from pathlib import Path
 
 import google_crc32c
-from raftstorage.node.engine.kv import Change, DeleteRange
-from raftstorage.node.engine.linked_files import LinkedFiles, read_extent
+from raftstorage.node.engine.blob_data.linked_files import LinkedFiles, read_extent
 from raftstorage.node.engine.schema import (
     BLOB_FILES_FORMAT,
     FileExtent,
@@ -27,6 +26,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change, DeleteRange
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES, BLOB_FILES_LEVEL, LINKED_BLOBS_LEVEL
 

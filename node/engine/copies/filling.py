@@ -10,9 +10,9 @@ because older clients and ZEO have no last step. A secondary site gets its sourc
 
 from __future__ import annotations
 
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.schema import FILLING_FORMAT, FILLING_KEY, seal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb

@@ -18,13 +18,13 @@ import struct
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from raftstorage.node.engine.blobs import Blobs
-from raftstorage.node.engine.epochs import Epochs
-from raftstorage.node.engine.filling import find_filled_tid
-from raftstorage.node.engine.fragment_cleanup import Fragments
-from raftstorage.node.engine.gc_marks import GcMarks
-from raftstorage.node.engine.kv import Change
-from raftstorage.node.engine.reader import Reader
+from raftstorage.node.engine.blob_data.blobs import Blobs
+from raftstorage.node.engine.commits.fragment_cleanup import Fragments
+from raftstorage.node.engine.copies.epochs import Epochs
+from raftstorage.node.engine.copies.filling import find_filled_tid
+from raftstorage.node.engine.copies.subscriptions import Subscriptions
+from raftstorage.node.engine.packing.gc_marks import GcMarks
+from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (
     EPOCHS_FORMAT,
     RecordHeader,
@@ -39,7 +39,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.subscriptions import Subscriptions
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import Z64, ApplyResult, EngineError, Pack
 from raftstorage.proto import KEEP_GARBAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
-from raftstorage.node.engine.fragments import FragmentSequence
-from raftstorage.node.engine.older_entries import parse_older_transaction
+from raftstorage.node.engine.commits.fragments import FragmentSequence
+from raftstorage.node.engine.commits.older_entries import parse_older_transaction
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
 

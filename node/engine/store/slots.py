@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from raftstorage.node.engine.blob_files import BlobFiles
-from raftstorage.node.engine.kv import NAMED_FAMILIES, Change, DeleteRange, FamilyRange, KeyValueStore
+from raftstorage.node.engine.store.blob_files import BlobFiles
+from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, DeleteRange, FamilyRange, KeyValueStore
 
 #: Slots are numbered from 0. The highest 16-bit value is only used as the end of the last slot's key range.
 SLOT_COUNT = (1 << 16) - 1

@@ -10,9 +10,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 
-from raftstorage.node.engine.kv import Change, DeleteRange, KeySpace
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change, DeleteRange, KeySpace
 from raftstorage.node.engine.types import ApplyResult, MarkedPage, MarkProgress
 from raftstorage.proto import storage_pb2 as pb
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftstorage.node.engine.kv import Change
 from raftstorage.node.engine.schema import FILLING_FORMAT, PERIODS_KEY, seal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import CONFIRMED_TIME_LEVEL, PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb

@@ -12,11 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import google_crc32c
-from raftstorage.node.engine.blob_files import BlobFiles, LogSegment, LogSegments
 from raftstorage.node.engine.catalog import Catalog
-from raftstorage.node.engine.kv import NAMED_FAMILIES, Change, KeyValueStore
 from raftstorage.node.engine.schema import LINKED_CHUNKS_FORMAT, FileExtent, read_file_extent, seal
 from raftstorage.node.engine.state import SharedState
+from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment, LogSegments
+from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, KeyValueStore
 from raftstorage.node.engine.types import EngineError
 
 #: If blobs use less than this fraction of a linked file, their chunks are copied out and the file is deleted.

@@ -27,10 +27,11 @@ from typing import Any
 from weakref import WeakSet
 
 import rocksdict
-from raftstorage.node.engine.blob_files import LinkedBlobFiles
-from raftstorage.node.engine.compaction import MIN_BLOB_BYTES, reclaim_space
-from raftstorage.node.engine.kv import FAMILIES, NAMED_FAMILIES, Change, FamilyRange
-from raftstorage.node.engine.rocksdb_cursor import (
+from raftstorage.node.engine.schema import FORMAT, STATE_KEY, read_state
+from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
+from raftstorage.node.engine.store.compaction import MIN_BLOB_BYTES, reclaim_space
+from raftstorage.node.engine.store.kv import FAMILIES, NAMED_FAMILIES, Change, FamilyRange
+from raftstorage.node.engine.store.rocksdb_cursor import (
     MAX_ITERATOR_STEPS,
     MAX_KEY_SUFFIX,
     PREFIX_BYTES,
@@ -38,7 +39,6 @@ from raftstorage.node.engine.rocksdb_cursor import (
     check_iterator,
     total_order_options,
 )
-from raftstorage.node.engine.schema import FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.types import EngineError, EngineWriteError
 from raftstorage.proto.util.files import sync, sync_directory
 from raftstorage.proto.util.threads import shared_lock

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from raftstorage.node.engine.blobs import Blobs
-from raftstorage.node.engine.fragments import FragmentSequence, decode_sequence
-from raftstorage.node.engine.kv import Change
+from raftstorage.node.engine.blob_data.blobs import Blobs
+from raftstorage.node.engine.commits.fragments import FragmentSequence, decode_sequence
 from raftstorage.node.engine.schema import (
     ORPHANED_KEY,
     STAGING_KEY,
@@ -17,6 +16,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState, OrphanedFragments
+from raftstorage.node.engine.store.kv import Change
 
 
 class Fragments:

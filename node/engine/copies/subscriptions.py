@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftstorage.node.engine.kv import Change, DeleteRange, KeySpace
-from raftstorage.node.engine.reader import MAX_ID
+from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change, DeleteRange, KeySpace
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,

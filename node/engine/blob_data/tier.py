@@ -21,10 +21,10 @@ import struct
 from collections.abc import Iterator
 from itertools import islice
 
-from raftstorage.node.engine.kv import Change, DeleteRange
-from raftstorage.node.engine.reader import Reader
+from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import OFFLOADED_FORMAT, StoredBlob, blob_key, seal, unseal
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.kv import Change, DeleteRange
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import FIRST_PASS_LEVEL
 from raftstorage.proto import storage_pb2 as pb

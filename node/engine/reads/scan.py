@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from raftstorage.node.engine.reader import MAX_ID, Reader, before_tid
+from raftstorage.node.engine.reads.reader import MAX_ID, Reader, before_tid
 from raftstorage.node.engine.schema import read_inline_data, read_record_header, read_transaction_header
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, Revision

@@ -1,0 +1,1 @@
+"""Blob uploads, their chunks and files, and the record of offloaded blobs."""

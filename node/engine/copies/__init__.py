@@ -1,0 +1,1 @@
+"""The replicated facts that backups and secondary sites depend on."""

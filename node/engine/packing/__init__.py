@@ -1,0 +1,1 @@
+"""Packs, garbage collection, and the reclamation of disk space."""

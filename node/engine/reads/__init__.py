@@ -1,0 +1,1 @@
+"""Reads revisions, histories and transactions."""
