@@ -78,7 +78,7 @@ class CommitOutcomeUnknown(ClusterError):
             outcome stays unknown.
     """
 
-    #: The participants of a joint commit, which can only be resent together. See cluster/joint.py.
+    #: The participants of a joint commit, which can only be resent together. See cluster/calls/joint.py.
     _participants: Sequence[Any] = ()
 
     def __init__(self, message: str, transaction_id: bytes = b"", body: Any = b"", era: int | None = None) -> None:

@@ -22,7 +22,7 @@ from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
 
-from ..cluster.blobs import is_intact
+from ..cluster.calls.blobs import is_intact
 from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
 from ..zodb import blob as blobs
 from ..zodb.inline_values import protect_zodb_connections

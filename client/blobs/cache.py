@@ -19,7 +19,7 @@ from concurrent.futures import CancelledError, Future
 from pathlib import Path
 from typing import Any
 
-from raftstorage.client.cluster.blobs import is_intact
+from raftstorage.client.cluster.calls.blobs import is_intact
 from raftstorage.client.errors import BlobDirectoryFull, ClientDisconnected, WrongCluster
 from raftstorage.proto.util.files import sync
 

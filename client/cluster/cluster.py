@@ -59,19 +59,19 @@ from raftstorage.proto.util.threads import is_gevent_patched
 from raftstorage.proto.util.tracing import get_tracer
 
 from .blob_pipe import Pipe
-from .catch_up import DEFERRAL_PAUSE_SECONDS
-from .direct import DIRECT_CALLS, DirectStreamPool
 from .embedded.local_node import LocalNode
 from .embedded.node import LEAVE, EmbeddedDirectory, embedded_directory
 from .embedded.transport import LocalReplicas
-from .invalidations import InvalidationQueue
-from .latest_tid import LATEST_TID_WAIT_SECONDS, QUERY_TIMEOUT_SECONDS, LatestTidQuery
 from .loop import CallbackResult, LoopRef, Result, Waiter, await_in_loop, in_loop_thread, run_in_loop, shared_loop
 from .metrics import Metrics
-from .replicas import Environment, Replicas
-from .runner import FlowRunner
-from .session import dial
-from .site_watcher import OtherSite
+from .snapshots.catch_up import DEFERRAL_PAUSE_SECONDS
+from .snapshots.invalidations import InvalidationQueue
+from .snapshots.latest_tid import LATEST_TID_WAIT_SECONDS, QUERY_TIMEOUT_SECONDS, LatestTidQuery
+from .streams.direct import DIRECT_CALLS, DirectStreamPool
+from .streams.replicas import Environment, Replicas
+from .streams.runner import FlowRunner
+from .streams.session import dial
+from .streams.site_watcher import OtherSite
 from .tracing import CommitTracer
 
 #: See `Hello.process_token`. A forked child inherits the token and is distinguished by its pid.

@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.client.cluster import blobs as remote
-from raftstorage.client.cluster.blobs import SmallUpload, upload
+from raftstorage.client.cluster.calls import blobs as remote
+from raftstorage.client.cluster.calls.blobs import SmallUpload, upload
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb

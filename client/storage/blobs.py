@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftstorage.client.cluster import blobs as remote
+from raftstorage.client.cluster.calls import blobs as remote
 from raftstorage.client.errors import RequestRefused
 from raftstorage.proto import storage_pb2 as pb
 

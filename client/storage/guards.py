@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any
 
-from raftstorage.client.cluster.invalidations import InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.zodb import POSException, stack
 from raftstorage.proto.tids import previous_tid
 from transaction.interfaces import DoomedTransaction, TransientError

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ..cache import RecordCache
-from ..cluster.invalidations import InvalidationQueue
+from ..cluster.snapshots.invalidations import InvalidationQueue
 from .oids import OidAllocator
 
 

@@ -6,7 +6,8 @@ import logging
 import time
 from collections.abc import Callable
 
-from raftstorage.client.cluster import Cluster, admin, gc_marker
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import admin, gc_marker
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import days_before, timestamp_tid
 

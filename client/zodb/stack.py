@@ -283,7 +283,7 @@ def is_in_begin() -> bool:
 _CACHE_MODULES = frozenset({"raftstorage.client.cache.memory", "raftstorage.client.storage.read.readahead"})
 #: The modules that hold a lock without which no invalidation can be delivered.
 _DELIVERY_MODULES = _CACHE_MODULES | {
-    "raftstorage.client.cluster.invalidations",
+    "raftstorage.client.cluster.snapshots.invalidations",
     "raftstorage.client.storage.oids",
 }
 #: The methods that hold a connection's lock, which a delivery needs too, while they take a snapshot.

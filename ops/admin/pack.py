@@ -8,10 +8,11 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from raftstorage.client import ClusterError
-from raftstorage.client.cluster import Cluster, admin
-from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.cluster.times import report_cutoff
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.calls.times import report_cutoff
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import open_cluster
@@ -108,7 +109,7 @@ def pack(
     """Pack the database to `tid`, and return the final state when the leader has finished.
 
     `on_progress` is called with each progress report. `collect` has the same meaning as in
-    `client.cluster.admin.pack`. `timeout` is how many seconds to wait for a leader.
+    `client.cluster.calls.admin.pack`. `timeout` is how many seconds to wait for a leader.
 
     Raises CommandError if the pack fails. Raises ValueError if the time is in the future, because that is a
     mistake that would remove all history.

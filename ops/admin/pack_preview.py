@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.admin import list_subscriptions
-from raftstorage.client.cluster.times import read_clock_evidence, resolve_pack_time
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.admin import list_subscriptions
+from raftstorage.client.cluster.calls.times import read_clock_evidence, resolve_pack_time
 from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import printable

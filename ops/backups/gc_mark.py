@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.stores import BackupError, Unavailable
-from raftstorage.client.cluster.gc_marker import is_marked_root
+from raftstorage.client.cluster.calls.gc_marker import is_marked_root
 from raftstorage.proto.tids import MAX_TID, Z64
 
 

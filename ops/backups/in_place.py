@@ -14,9 +14,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import Call, Cluster, gc_marker
-from raftstorage.client.cluster.filling import require_not_filling
-from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.filling import require_not_filling
+from raftstorage.client.cluster.calls.joint import Participant, ParticipantFailed, commit_jointly
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan

@@ -16,9 +16,10 @@ from typing import IO
 from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.segment import BlobInfo, IndexEntry, Revision
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError
-from raftstorage.client.cluster import Call, Cluster, gc_marker
-from raftstorage.client.cluster.blobs import SmallUpload
-from raftstorage.client.cluster.joint import Participant
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.blobs import SmallUpload
+from raftstorage.client.cluster.calls.joint import Participant
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.payload import (
     BLOB_OVERHEAD_BYTES,

@@ -18,10 +18,11 @@ from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import Call, Cluster, gc_marker
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.times import copy_periods
 from raftstorage.client.cluster.cluster import DELIVERY_TIMEOUT_SECONDS
 from raftstorage.client.cluster.embedded.cluster import EmbeddedCluster
-from raftstorage.client.cluster.times import copy_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.locks import FileLock
 from raftstorage.client.storage import ClientStorage

@@ -14,7 +14,7 @@ from raftstorage.client.backup.cuts import Cut, CutEntry
 from raftstorage.client.backup.name_record import NameRecord
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import get_clock_and_site_role
+from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.backups.backup_set import BackupSet, protect_intact_points

@@ -10,8 +10,8 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import Manifest
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import get_clock_and_site_role
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.connect.ancestry import describe_lost_change, find_in_cluster, is_backup_of
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import storage_pb2 as pb

@@ -16,9 +16,10 @@ from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Arc
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
-from raftstorage.client.cluster import Cluster, gc_marker
-from raftstorage.client.cluster.blobs import FileSink, download
-from raftstorage.client.cluster.times import ClockEvidence, read_clock_evidence
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.blobs import FileSink, download
+from raftstorage.client.cluster.calls.times import ClockEvidence, read_clock_evidence
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.source_site import (

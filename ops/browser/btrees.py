@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.objects.records.index_state import (
     INDEX_MODULE,
     INDEXED,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from flask import request, url_for
-from raftstorage.client.cluster.times import resolve_point
+from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.proto.tids import Z64
 
 #: The maximum number of breadcrumbs in a URL, and of characters in each step.

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from flask import abort, redirect, render_template, request, send_file, url_for
-from raftstorage.client.cluster.times import resolve_point
+from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.ops.inspection.log import decode_extension
 from raftstorage.ops.inspection.log import decode_text as decoded

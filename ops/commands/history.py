@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from typing import Annotated
 
 import typer
-from raftstorage.client.cluster.times import resolve_point
+from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.options import (
     ChangedDatabaseOption,
@@ -149,7 +149,7 @@ def undo(
     with ExitStack() as stack:
         locations = [addresses, *locate_siblings(addresses, with_)]
         storage, *others = (stack.enter_context(open_client(each, wait_timeout, "undo")) for each in locations)
-        from raftstorage.client.cluster.filling import require_not_filling
+        from raftstorage.client.cluster.calls.filling import require_not_filling
         from raftstorage.ops.inspection import undo as module
         from raftstorage.ops.inspection.joint import describe_split_commits
         from raftstorage.ops.inspection.memory_limit import limit_memory

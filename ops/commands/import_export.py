@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.cluster.times import resolve_point
+from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option

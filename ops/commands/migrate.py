@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 from raftstorage.client import StepFailed, Steps, StepState, step_states
 from raftstorage.client import migrate as run
-from raftstorage.client.cluster.filling import require_not_filling
+from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.migrations.steps import load_steps
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES

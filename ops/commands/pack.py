@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Annotated
 
 import typer
-from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.filling import require_not_filling
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin import pack as pack_module

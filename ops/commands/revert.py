@@ -12,9 +12,9 @@ from typing import Annotated, Any
 import typer
 from raftstorage.client import Connection, Database
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.filling import require_not_filling
-from raftstorage.client.cluster.times import resolve_time
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.filling import require_not_filling
+from raftstorage.client.cluster.calls.times import resolve_time
 from raftstorage.client.collections import NotUnique, StillReferred
 from raftstorage.client.objects.history.revert import apply_plan
 from raftstorage.client.objects.history.revert_plan import (

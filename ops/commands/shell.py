@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import transaction
 import typer
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, timeout_option

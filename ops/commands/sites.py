@@ -17,10 +17,11 @@ from raftstorage.client import ClusterError
 from raftstorage.client.backup.keys import InvalidKeyFile
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError, KeyMismatch
-from raftstorage.client.cluster import Cluster, admin
-from raftstorage.client.cluster.admin import SiteRoleRefused, set_site_role
-from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.filling import FillState, read_fill_state
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, set_site_role
+from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.calls.filling import FillState, read_fill_state
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import require_whole_cluster

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.client import ClusterError
-from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, JsonOption, LeaderTimeout
 from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers

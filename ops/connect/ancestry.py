@@ -8,7 +8,7 @@ from functools import partial
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import (

@@ -247,7 +247,7 @@ def _spawn_cli(arguments: Sequence[str], **streams: Any) -> subprocess.Popen[Any
 
 def _last_common_tid(promoted: LocalCluster) -> bytes:
     """Return the last tid that the promoted site replicated from the old primary."""
-    from raftstorage.client.cluster.admin import get_site_role
+    from raftstorage.client.cluster.calls.admin import get_site_role
     from raftstorage.ops.connect.storages import ClusterConnections
 
     with ClusterConnections("raftstorage drill", RECOVERY_TIMEOUT_SECONDS, RECOVERY_TIMEOUT_SECONDS) as clusters:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from raftstorage.client.cluster.filling import FillState
+from raftstorage.client.cluster.calls.filling import FillState
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded

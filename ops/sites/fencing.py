@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, set_site_role
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import join_database

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import (
+from raftstorage.client.cluster.calls.admin import (
     SiteRoleRefused,
     get_site_role,
     move_subscriptions,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import get_site_role
+from raftstorage.client.cluster.calls.admin import get_site_role
 from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError

@@ -10,16 +10,17 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
 
-from raftstorage.client.cluster import Cluster, gc_marker
-from raftstorage.client.cluster.admin import (
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.admin import (
     SiteRoleRefused,
     get_site_role,
     list_subscriptions,
     move_subscriptions,
     set_site_role,
 )
-from raftstorage.client.cluster.filling import begin_filling, end_filling
-from raftstorage.client.cluster.times import copy_periods
+from raftstorage.client.cluster.calls.filling import begin_filling, end_filling
+from raftstorage.client.cluster.calls.times import copy_periods
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.commit.restore import restore_all
 from raftstorage.client.storage.history.transaction_reader import CommittedTransaction, Event, GapAhead

@@ -20,16 +20,17 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import Item, PackEvent
 from raftstorage.client.backup.stores import Store, Unavailable
-from raftstorage.client.cluster import Cluster, gc_marker
-from raftstorage.client.cluster.admin import (
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.admin import (
     SiteRoleRefused,
     get_clock_and_site_role,
     report_test_restore,
     subscribe,
 )
-from raftstorage.client.cluster.blobs import download
-from raftstorage.client.cluster.filling import read_fill_state
-from raftstorage.client.cluster.times import read_periods
+from raftstorage.client.cluster.calls.blobs import download
+from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.calls.times import read_periods
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord

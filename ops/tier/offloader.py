@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from raftstorage.client.cluster.blobs import FileSink, download
+from raftstorage.client.cluster.calls.blobs import FileSink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader

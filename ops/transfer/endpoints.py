@@ -24,9 +24,9 @@ from typing import Any, Self
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
-from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.filling import require_complete
-from raftstorage.client.cluster.times import copy_periods, read_storage_periods
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.filling import require_complete
+from raftstorage.client.cluster.calls.times import copy_periods, read_storage_periods
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
 from raftstorage.client.storage.commit.gaps import end_copy
 from raftstorage.client.storage.commit.tpc import as_bytes, extension_bytes

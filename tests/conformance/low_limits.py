@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 from unittest import mock
 
-from raftstorage.client.cluster import blobs as remote_blobs
+from raftstorage.client.cluster.calls import blobs as remote_blobs
 from raftstorage.client.routing import payload
 from raftstorage.client.storage.commit import restore, tpc
 from raftstorage.client.storage.history import reader as history

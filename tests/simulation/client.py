@@ -12,9 +12,9 @@ from functools import cache, partial
 
 from prometheus_client import CollectorRegistry
 from raftstorage.client.cache.memory import OVERHEAD_BYTES, RecordCache
-from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.cluster.metrics import Metrics
-from raftstorage.client.cluster.replicas import Environment, Replicas
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.routing import retry
 from raftstorage.client.routing.leader import leader_flow

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
-from raftstorage.client.cluster.direct import OVERDUE_SECONDS
-from raftstorage.client.cluster.replicas import Replicas
-from raftstorage.client.cluster.session import EOF, Connection
+from raftstorage.client.cluster.streams.direct import OVERDUE_SECONDS
+from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.client.cluster.streams.session import EOF, Connection
 from raftstorage.client.routing.payload import NO_PARTS
 from raftstorage.client.routing.retry import FlowInput, Response, Send, StreamLost
 from raftstorage.proto import storage_pb2 as pb

@@ -242,7 +242,7 @@ class Teller:
         return [await client.vote(work) for client, work in zip(self.clients, works, strict=True)]
 
     async def _send(self, works: Sequence[Transaction], voters: Sequence[str], delays: Sequence[float]) -> bytes:
-        """Run the flows of all participants as `client/cluster/joint.py` does, and return the tid."""
+        """Run the flows of all participants as `client/cluster/calls/joint.py` does, and return the tid."""
         joint = pb.Joint(id=self._rng.randbytes(16), participants=len(works))
         outcome, decided = JointOutcome(len(works)), asyncio.Event()
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NoReturn, Protocol
 
 import grpc
-from raftstorage.client.cluster.session import EOF
+from raftstorage.client.cluster.streams.session import EOF
 from raftstorage.node.peers.stream import decode, encode
 from raftstorage.node.raft.types import Message
 from raftstorage.proto import raft_pb2 as raft_pb

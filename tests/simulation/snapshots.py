@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import grpc
-from raftstorage.client.cluster.session import EOF
+from raftstorage.client.cluster.streams.session import EOF
 from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import Checkpoint, EngineError
 from raftstorage.node.peers.handshake import PeerInfo

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from raftstorage.client.cluster.replicas import Replicas
+from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.node.engine.addressing import database_number, is_joint_commit, split_joint_commit
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.reads.reader import MAX_ID

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftstorage.client.cluster.direct import BARRIER_TIMEOUT_SECONDS
+from raftstorage.client.cluster.streams.direct import BARRIER_TIMEOUT_SECONDS
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Call, Response, Send
 from raftstorage.client.routing.witnesses import WitnessedBarrier, rank_witnesses

@@ -20,10 +20,10 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
 
 from ..loop import Result, Waiter
-from ..paths import Dial, OpenSession, Stream
-from ..replicas import CHECK_INTERVAL_SECONDS, Replicas
-from ..runner import FlowRunner
-from ..session import EOF, Connection, ConnectionOwner
+from ..streams.paths import Dial, OpenSession, Stream
+from ..streams.replicas import CHECK_INTERVAL_SECONDS, Replicas
+from ..streams.runner import FlowRunner
+from ..streams.session import EOF, Connection, ConnectionOwner
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]

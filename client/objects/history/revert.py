@@ -11,7 +11,7 @@ from typing import Any
 from persistent import Persistent
 from raftstorage.client.backup.storage import BackupStorage, get_archive
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs, was_committed_separately
 from raftstorage.proto.records import references

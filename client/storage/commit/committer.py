@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.filling import require_complete
-from raftstorage.client.cluster.joint import resolve_joint_outcome
-from raftstorage.client.cluster.outcomes import require_remembered
+from raftstorage.client.cluster.calls.filling import require_complete
+from raftstorage.client.cluster.calls.joint import resolve_joint_outcome
+from raftstorage.client.cluster.calls.outcomes import require_remembered
 from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.routing.retry import error_after_send
 from raftstorage.client.zodb import POSException

@@ -6,8 +6,9 @@ inside a run of such transactions. A copy reports the end of each run, so that t
 
 from __future__ import annotations
 
-from raftstorage.client.cluster import Call, Cluster, admin
-from raftstorage.client.cluster.filling import end_filling, read_fill_state
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.filling import end_filling, read_fill_state
 from raftstorage.proto import FILLING_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid

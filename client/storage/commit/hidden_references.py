@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.stack import find_calling_database

@@ -13,7 +13,7 @@ import threading
 from typing import Any, Protocol, TypeVar
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import get_clock_and_site_role
+from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
 

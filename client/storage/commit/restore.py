@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.blobs import SmallUpload
+from raftstorage.client.cluster.calls.blobs import SmallUpload
 from raftstorage.client.cluster.loop import Waiter
 from raftstorage.client.errors import ClientDisconnected, RequestRefused
 from raftstorage.client.routing.payload import Body, LargeBody, Record, SpooledRecords, body_size, make_body

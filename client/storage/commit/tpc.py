@@ -15,9 +15,9 @@ from typing import Any, Protocol
 
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls.filling import require_not_filling
+from raftstorage.client.cluster.calls.joint import Participant, ParticipantFailed, commit_jointly, unknown_outcome
 from raftstorage.client.cluster.embedded.local_node import LocalNode
-from raftstorage.client.cluster.filling import require_not_filling
-from raftstorage.client.cluster.joint import Participant, ParticipantFailed, commit_jointly, unknown_outcome
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
 from raftstorage.client.routing.retry import error_after_send, vote_call

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.blobs import fetch_size_and_checksum
+from raftstorage.client.cluster.calls.blobs import fetch_size_and_checksum
 from raftstorage.client.errors import RequestRefused
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid

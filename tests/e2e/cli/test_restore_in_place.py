@@ -11,8 +11,8 @@ from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import gc_marker
-from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.collections import Collection
 from raftstorage.ops.backups import in_place
 from raftstorage.ops.cli import app

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from raftstorage.client.cluster import blobs
+from raftstorage.client.cluster.calls import blobs
 
 from tests.support.commits import commit_blob
 

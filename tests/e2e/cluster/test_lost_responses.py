@@ -10,10 +10,10 @@ import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import AccessDenied, CommitOutcomeUnknown, errors
-from raftstorage.client.cluster.direct import DirectStream, DirectStreamPool
 from raftstorage.client.cluster.embedded.transport import LocalReplicas
-from raftstorage.client.cluster.invalidations import InvalidationQueue
-from raftstorage.client.cluster.session import Connection
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.direct import DirectStream, DirectStreamPool
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.retry import Call, Send
 from raftstorage.client.storage.commit.tpc import ActiveTransaction
 from raftstorage.proto import storage_pb2 as pb

@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.session import MAX_BATCH_BYTES
+from raftstorage.client.cluster.streams.session import MAX_BATCH_BYTES
 from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.peers.stream import MAX_QUEUE_BYTES
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, NEW_WRITES_LIMIT

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import session
+from raftstorage.client.cluster.streams import session
 from raftstorage.ops.admin.members import call_leader
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2

@@ -17,7 +17,7 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.calls.admin import set_site_role
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SUBSCRIPTIONS_LEVEL

@@ -16,7 +16,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ChangesLost, ClientDisconnected, ClientStorage, CommitOutcomeUnknown
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import get_site_role, set_site_role
+from raftstorage.client.cluster.calls.admin import get_site_role, set_site_role
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary

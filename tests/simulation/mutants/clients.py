@@ -8,8 +8,8 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.client.cache.memory import RecordCache
-from raftstorage.client.cluster.invalidations import InvalidationQueue
-from raftstorage.client.cluster.replicas import Replicas
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.routing import leader, retry
 from raftstorage.proto import storage_pb2 as pb
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest import mock
 
-from raftstorage.client.cluster import session
+from raftstorage.client.cluster.streams import session
 from raftstorage.node.engine.addressing import database_number
 from raftstorage.node.engine.blob_data import linked_files
 from raftstorage.node.engine.catalog import Catalog

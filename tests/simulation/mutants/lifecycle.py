@@ -8,7 +8,7 @@ from types import ModuleType
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster.filling import FillState
+from raftstorage.client.cluster.calls.filling import FillState
 from raftstorage.node.engine.copies.epochs import Epochs
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.packing.pack import Packs

@@ -8,9 +8,9 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.client.cache.memory import RecordCache
-from raftstorage.client.cluster.invalidations import ROLLED_BACK_MESSAGE, InvalidationQueue
-from raftstorage.client.cluster.replicas import Replicas
-from raftstorage.client.cluster.runner import FlowRunner
+from raftstorage.client.cluster.snapshots.invalidations import ROLLED_BACK_MESSAGE, InvalidationQueue
+from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.client.cluster.streams.runner import FlowRunner
 from raftstorage.node.raft import follower, leader
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.types import LogDiverged, Message, MessageType

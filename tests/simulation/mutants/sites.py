@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster import replicas
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.calls.admin import set_site_role
 from raftstorage.client.cluster.cluster import Cluster
-from raftstorage.client.cluster.invalidations import Discontinuity, InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import Discontinuity, InvalidationQueue
+from raftstorage.client.cluster.streams import replicas
 from raftstorage.client.errors import CommitLostInFailover, CommitOutcomeUnknown
 from raftstorage.node.engine.copies.sites import Sites
 from raftstorage.node.engine.reads.gaps import Gaps

@@ -20,8 +20,9 @@ from typing import Any
 from unittest import mock
 
 from greenlet import getcurrent
-from raftstorage.client.cluster import loop, replicas, session
+from raftstorage.client.cluster import loop
 from raftstorage.client.cluster import metrics as metrics_module
+from raftstorage.client.cluster.streams import replicas, session
 from raftstorage.ops.output import terminal
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.transport.relay import Route

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from raftstorage.client.cluster.admin import subscribe
+from raftstorage.client.cluster.calls.admin import subscribe
 from raftstorage.node.diagnostics.backups import find_deadline, is_subscriber_overdue, lacks_backup
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.storage_pb2 import Subscription

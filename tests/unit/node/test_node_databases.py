@@ -15,8 +15,9 @@ import raftstorage.client
 import ZODB.config
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, NoSuchDatabase, WrongCluster
-from raftstorage.client.cluster import Call, admin
-from raftstorage.client.cluster.catalog import CatalogRefused
+from raftstorage.client.cluster import Call
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.catalog import CatalogRefused
 from raftstorage.node.replica.admission import AdmissionLimits, Amount
 from raftstorage.node.replica.driver import Driver
 from raftstorage.proto import admin_pb2

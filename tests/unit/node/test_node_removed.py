@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 

@@ -21,7 +21,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from persistent.mapping import PersistentMapping
 from raftstorage.client import AccessDenied, ClientStorage
 from raftstorage.client.cluster import Call
-from raftstorage.client.cluster.direct import DirectStream
+from raftstorage.client.cluster.streams.direct import DirectStream
 from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.diagnostics.problems import split_problem
 from raftstorage.ops.admin.polling import StatusClient

@@ -26,7 +26,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.times import read_periods
+from raftstorage.client.cluster.calls.times import read_periods
 from raftstorage.node.node import Node
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.node.upkeep.options import UpkeepOptions

@@ -11,7 +11,7 @@ from pathlib import Path
 import google_crc32c
 import pytest
 from raftstorage.client.blobs import BlobDirectory, cache
-from raftstorage.client.cluster.blobs import is_intact
+from raftstorage.client.cluster.calls.blobs import is_intact
 from raftstorage.client.errors import ClientDisconnected
 from ZODB.utils import p64
 
@@ -92,7 +92,7 @@ def test_an_unreadable_file_is_not_taken_for_corrupt(open_checked, remote, monke
     path = open_checked(shared=shared).load(p64(1), SERIAL)
     blobs, inode = open_checked(shared=shared), path.stat().st_ino
     with monkeypatch.context() as patch:
-        patch.setattr("raftstorage.client.cluster.blobs.file_checksum", mock_checksum)
+        patch.setattr("raftstorage.client.cluster.calls.blobs.file_checksum", mock_checksum)
         if shared:
             with pytest.raises(OSError, match=os.strerror(code)):
                 blobs.load(p64(1), SERIAL)

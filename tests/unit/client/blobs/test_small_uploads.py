@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from raftstorage.client.cluster import blobs as remote
+from raftstorage.client.cluster.calls import blobs as remote
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.storage.errors import RecordTooLarge
 from raftstorage.proto import storage_pb2 as pb

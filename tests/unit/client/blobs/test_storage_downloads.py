@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import ZODB.POSException as E
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import blobs
+from raftstorage.client.cluster.calls import blobs
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.storage.errors import (
     BlobDamaged,

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import Call, Cluster, admin
-from raftstorage.client.cluster.admin import (
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.admin import (
     SubscriptionRefused,
     list_subscriptions,
     report_test_restore,

@@ -4,7 +4,7 @@ import threading
 from contextlib import closing
 
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.direct import DirectStreamPool
+from raftstorage.client.cluster.streams.direct import DirectStreamPool
 
 from tests.support.in_process import Nodes
 

@@ -45,8 +45,8 @@ def test_a_leader_that_cannot_be_reached_is_named_in_the_error_and_once_in_the_l
 def test_a_missing_leader_is_logged_once_per_outage(
     cluster: Any, storage: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, wait_for: Any
 ) -> None:
-    monkeypatch.setattr("raftstorage.client.cluster.replicas.NO_LEADER_WARNING_SECONDS", 0.0)
-    monkeypatch.setattr("raftstorage.client.cluster.replicas.CHECK_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr("raftstorage.client.cluster.streams.replicas.NO_LEADER_WARNING_SECONDS", 0.0)
+    monkeypatch.setattr("raftstorage.client.cluster.streams.replicas.CHECK_INTERVAL_SECONDS", 0.001)
     caplog.set_level(logging.INFO)
     for outage in (1, 2):
         cluster.lead(0)

@@ -14,8 +14,12 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
-from raftstorage.client.cluster import direct
-from raftstorage.client.cluster.direct import MIN_BYTES_PER_SECOND, DirectStreamPool, supported_direct_calls
+from raftstorage.client.cluster.streams import direct
+from raftstorage.client.cluster.streams.direct import (
+    MIN_BYTES_PER_SECOND,
+    DirectStreamPool,
+    supported_direct_calls,
+)
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.retry import Call, Send, commit_call
 from raftstorage.node.rpc.server import Server

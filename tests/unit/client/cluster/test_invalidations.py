@@ -9,8 +9,8 @@ import pytest
 from raftstorage.client import ClientDisconnected
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import cluster as cluster_module
-from raftstorage.client.cluster import latest_tid
-from raftstorage.client.cluster.invalidations import InvalidationQueue
+from raftstorage.client.cluster.snapshots import latest_tid
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 
 from tests.unit.conftest import tid_of
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.invalidations import MAX_DELIVERY_ATTEMPTS, InvalidationQueue
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.cluster.snapshots.invalidations import MAX_DELIVERY_ATTEMPTS, InvalidationQueue
 from zc.zlibstorage import ZlibStorage
 from ZODB.tests.hexstorage import HexStorage
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client import DeliveryFailed
-from raftstorage.client.cluster.invalidations import MAX_DELIVERY_ATTEMPTS, InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import MAX_DELIVERY_ATTEMPTS, InvalidationQueue
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import StorageError
 

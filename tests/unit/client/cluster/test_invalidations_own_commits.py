@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 from raftstorage.client import ClientDisconnected
-from raftstorage.client.cluster.invalidations import InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.errors import ClusterRolledBack
 
 from tests.unit.conftest import tid_of

@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from raftstorage.client.cluster.invalidations import InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 
 from tests.unit.conftest import tid_of
 

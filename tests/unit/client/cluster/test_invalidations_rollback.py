@@ -14,10 +14,10 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_ours
 from raftstorage.client.cache import RecordCache
-from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.metrics import Metrics
-from raftstorage.client.cluster.replicas import Environment, Replicas
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError

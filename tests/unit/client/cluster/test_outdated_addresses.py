@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from raftstorage.client.cluster.replicas import Replicas
+from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.proto.transport import dialing
 
 from tests.unit.conftest import FakeCluster

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import session
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.cluster.streams import session
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid

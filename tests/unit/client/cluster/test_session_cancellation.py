@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage, errors
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.cluster.session import Connection, dial
+from raftstorage.client.cluster.streams.session import Connection, dial
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Call, FlowInput, Response, Signal, StreamLost
 from raftstorage.proto import storage_pb2 as pb

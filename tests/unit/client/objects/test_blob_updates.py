@@ -76,7 +76,9 @@ def test_zodb_keeps_the_content_of_an_evicted_blob(
     blob._p_activate()
     Path(blob.committed()).unlink()
     with (
-        mock.patch("raftstorage.client.cluster.blobs.download", side_effect=ClientDisconnected("mock failure")),
+        mock.patch(
+            "raftstorage.client.cluster.calls.blobs.download", side_effect=ClientDisconnected("mock failure")
+        ),
         pytest.raises(ClientDisconnected),
     ):
         blob.open(mode)

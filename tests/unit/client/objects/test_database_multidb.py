@@ -12,7 +12,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage, POSKeyError, StateLoadError
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 from ZODB.FileStorage import FileStorage

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import ZODB
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.proto import records
 from zc.zlibstorage import ServerZlibStorage, ZlibStorage
 from ZEO import DB as open_through_zeo  # noqa: N811

@@ -28,7 +28,7 @@ from persistent.mapping import PersistentMapping
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster import cluster
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.calls.admin import set_site_role
 from raftstorage.client.errors import ClientDisconnected, NoSuchDatabase
 from raftstorage.client.storage.commit import joint, tpc
 from raftstorage.client.storage.errors import InvalidRequest

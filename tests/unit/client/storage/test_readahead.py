@@ -19,7 +19,7 @@ from persistent.list import PersistentList
 from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.cluster.session import Connection
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing import retry
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.storage.errors import ClientDisconnected

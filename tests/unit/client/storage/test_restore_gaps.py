@@ -9,7 +9,7 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.calls import admin
 from raftstorage.client.storage.commit.gaps import end_copy
 from raftstorage.client.storage.history.transaction_reader import CommittedTransaction
 from raftstorage.ops.backups import writer

@@ -373,7 +373,7 @@ def test_bulk_restore_sends_nothing_after_a_transaction_that_was_lost_with_its_s
     cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client reconnects to the leader before the restoring thread has noticed the loss."""
-    from raftstorage.client.cluster.session import Connection
+    from raftstorage.client.cluster.streams.session import Connection
     from ZODB.MappingStorage import MappingStorage
 
     source = MappingStorage()

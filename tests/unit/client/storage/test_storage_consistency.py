@@ -11,8 +11,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 from raftstorage import client
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import latest_tid
-from raftstorage.client.cluster.latest_tid import LatestTidQuery
+from raftstorage.client.cluster.snapshots import latest_tid
+from raftstorage.client.cluster.snapshots.latest_tid import LatestTidQuery
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.MappingStorage import MappingStorage

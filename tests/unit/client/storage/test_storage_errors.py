@@ -14,8 +14,8 @@ import ZODB.POSException as E
 from prometheus_client import CollectorRegistry
 from raftstorage import client as rc
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import replicas
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.cluster.streams import replicas
 from raftstorage.client.storage.commit import committer as commit_module
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData

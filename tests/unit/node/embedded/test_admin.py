@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster.admin import list_subscriptions
+from raftstorage.client.cluster.calls.admin import list_subscriptions
 
 from tests.support.commands import run_command
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.blobs import download
+from raftstorage.client.cluster.calls.blobs import download
 from raftstorage.client.cluster.embedded.local_node import LocalNode
 from raftstorage.client.errors import BlobDamaged
 from raftstorage.node.datadir import startup

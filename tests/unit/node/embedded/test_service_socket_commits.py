@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
-from raftstorage.client.cluster.direct import DirectStreamPool
-from raftstorage.client.cluster.replicas import Replicas
-from raftstorage.client.cluster.session import Connection
+from raftstorage.client.cluster.streams.direct import DirectStreamPool
+from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.retry import vote_call
 from raftstorage.node.embedded import node as node_module

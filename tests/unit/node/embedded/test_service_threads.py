@@ -14,7 +14,7 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.client.cluster.invalidations import InvalidationQueue
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.node.transactions.locks import LockTable
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError, POSKeyError, ReadConflictError

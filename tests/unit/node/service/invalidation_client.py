@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from prometheus_client import CollectorRegistry
-from raftstorage.client.cluster.invalidations import InvalidationQueue
 from raftstorage.client.cluster.metrics import Metrics
-from raftstorage.client.cluster.replicas import Environment, Replicas
-from raftstorage.client.cluster.session import Stream, dial
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.replicas import Environment, Replicas
+from raftstorage.client.cluster.streams.session import Stream, dial
 
 from tests.unit.node.service.harness import World
 

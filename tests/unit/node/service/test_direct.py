@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from raftstorage.client.cluster.direct import DirectStream
+from raftstorage.client.cluster.streams.direct import DirectStream
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.node.service import invalidations
 from raftstorage.proto import storage_pb2 as pb

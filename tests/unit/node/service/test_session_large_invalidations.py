@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from raftstorage.client.cluster.session import Stream
+from raftstorage.client.cluster.streams.session import Stream
 from raftstorage.node.engine.schema import OIDS_PER_PAGE
 from raftstorage.node.service.session import PIECE_PAGES, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 import grpc
-from raftstorage.client.cluster.session import Stream
+from raftstorage.client.cluster.streams.session import Stream
 from raftstorage.node.rpc import server
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.session import ClientSession

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.keys import create_key_file
-from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.calls import admin
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.diagnostics.upkeep import list_notices

@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from raftstorage.client.cluster import Call, admin
-from raftstorage.client.cluster.times import copy_periods
+from raftstorage.client.cluster import Call
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.times import copy_periods
 from raftstorage.node.diagnostics import backups
 from raftstorage.node.node import Node
 from raftstorage.ops.cli import app

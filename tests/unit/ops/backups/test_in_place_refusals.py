@@ -10,7 +10,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError, Unavailable
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.calls.admin import set_site_role
 from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.storage.errors import RecordTooLarge
 from raftstorage.ops.backups import in_place

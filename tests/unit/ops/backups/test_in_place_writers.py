@@ -8,7 +8,7 @@ import ZEO
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import gc_marker
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.errors import RequestRefused
 from raftstorage.proto import storage_pb2 as pb
 from zc.zlibstorage import ServerZlibStorage

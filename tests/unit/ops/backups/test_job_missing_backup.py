@@ -9,7 +9,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import DirectoryStore
-from raftstorage.client.cluster.admin import list_subscriptions
+from raftstorage.client.cluster.calls.admin import list_subscriptions
 from raftstorage.ops.backups.verify import verify
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow

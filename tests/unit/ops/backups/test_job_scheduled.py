@@ -15,7 +15,7 @@ from raftstorage.client import Blob, Database
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.admin import Subscription, list_subscriptions
+from raftstorage.client.cluster.calls.admin import Subscription, list_subscriptions
 from raftstorage.client.locks import FileLock
 from raftstorage.ops.backups import job
 from raftstorage.ops.backups.restore import LOCK, restore_into

@@ -13,7 +13,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.cuts import Cut, CutEntry, CutFiles
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import DirectoryStore, Missing, Refused
-from raftstorage.client.cluster.admin import list_subscriptions
+from raftstorage.client.cluster.calls.admin import list_subscriptions
 from raftstorage.ops.backups import cleanup, compaction, job
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
 from raftstorage.ops.backups.in_place import restore_in_place

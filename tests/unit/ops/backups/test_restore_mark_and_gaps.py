@@ -13,7 +13,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import admin, gc_marker
+from raftstorage.client.cluster.calls import admin, gc_marker
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database

@@ -11,8 +11,8 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster import admin
-from raftstorage.client.cluster.filling import end_filling
+from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.filling import end_filling
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
 from raftstorage.ops.backups.writer import back_up

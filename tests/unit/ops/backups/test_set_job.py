@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.admin import set_site_role
+from raftstorage.client.cluster.calls.admin import set_site_role
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto import storage_pb2 as pb

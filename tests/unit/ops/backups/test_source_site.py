@@ -12,7 +12,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.segment import PackEvent
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.admin import list_subscriptions, unsubscribe
+from raftstorage.client.cluster.calls.admin import list_subscriptions, unsubscribe
 from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.ops.backups import source_site
 from raftstorage.ops.backups.verify import verify

@@ -21,7 +21,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.admin import list_subscriptions
+from raftstorage.client.cluster.calls.admin import list_subscriptions
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.cleanup import clean_up
 from raftstorage.ops.backups.compaction import compact

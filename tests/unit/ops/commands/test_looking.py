@@ -1,7 +1,7 @@
 """Looking at a database never changes it. An empty database shows that best, because opening it can add a root."""
 
 import pytest
-from raftstorage.client.cluster.filling import begin_filling, read_fill_state
+from raftstorage.client.cluster.calls.filling import begin_filling, read_fill_state
 from raftstorage.ops.cli import app
 from raftstorage.ops.connect.clusters import open_cluster
 from typer.testing import CliRunner

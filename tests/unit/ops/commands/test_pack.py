@@ -182,7 +182,7 @@ def test_no_leader_and_old_members(nobody: str) -> None:
 
 def test_a_rejected_pack_is_reported(addresses: str, invoke: Invoke) -> None:
     fill(addresses)
-    with mock.patch("raftstorage.client.cluster.admin.os") as fake:
+    with mock.patch("raftstorage.client.cluster.calls.admin.os") as fake:
         fake.urandom = lambda count: b"short"
         status, output = invoke()
     assert (status, "a pack's id must have 16 bytes" in " ".join(output.split())) == (1, True)
@@ -193,7 +193,7 @@ def test_a_clock_that_is_ahead_removes_no_history(addresses: str, invoke: Invoke
     fill(addresses)
     ahead = time.time() + 8 * 86_400
     with (
-        mock.patch("raftstorage.client.cluster.admin.time") as admin_time,
+        mock.patch("raftstorage.client.cluster.calls.admin.time") as admin_time,
         mock.patch("raftstorage.ops.commands.pack.time") as command_time,
         mock.patch("raftstorage.ops.admin.pack.time", command_time),
     ):

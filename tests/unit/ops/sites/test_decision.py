@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from raftstorage.client.cluster.filling import FillState
+from raftstorage.client.cluster.calls.filling import FillState
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion, decide_promotion
 from raftstorage.ops.sites.fencing import NotPrimary

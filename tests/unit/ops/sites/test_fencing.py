@@ -10,7 +10,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import (
+from raftstorage.client.cluster.calls.admin import (
     SiteRoleRefused,
     get_site_role,
     list_subscriptions,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import MagicMock, Mock
 
 import pytest
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role
 from raftstorage.client.errors import AccessDenied
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.follow_all import ClusterFollower

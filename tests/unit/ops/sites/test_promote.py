@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, set_site_role
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.storage.commit.tpc import NEW_ROOT
 from raftstorage.ops.commands.sites import EXIT_NO_RESPONSE, _promote_secondary

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client.cluster.admin import get_site_role, set_site_role
-from raftstorage.client.cluster.filling import begin_filling
+from raftstorage.client.cluster.calls.admin import get_site_role, set_site_role
+from raftstorage.client.cluster.calls.filling import begin_filling
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.commands.sites import _promote_database
 from raftstorage.ops.connect.storages import ClusterConnections

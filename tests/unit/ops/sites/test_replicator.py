@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role, list_subscriptions
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role, list_subscriptions
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.commit.tpc import NEW_ROOT
 from raftstorage.client.storage.history import transaction_reader

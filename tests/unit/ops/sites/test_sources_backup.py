@@ -15,8 +15,8 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.cluster.admin import SiteRoleRefused, get_site_role
-from raftstorage.client.cluster.filling import begin_filling, read_fill_state
+from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role
+from raftstorage.client.cluster.calls.filling import begin_filling, read_fill_state
 from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.connect.storages import normalize_site

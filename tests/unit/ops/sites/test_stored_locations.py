@@ -6,7 +6,7 @@ import os
 from types import SimpleNamespace
 
 import pytest
-from raftstorage.client.cluster.admin import get_site_role, set_site_role
+from raftstorage.client.cluster.calls.admin import get_site_role, set_site_role
 from raftstorage.node.service.writes import subscriptions
 from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.proto import storage_pb2 as pb

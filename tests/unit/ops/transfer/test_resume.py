@@ -13,7 +13,7 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster import admin
+from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import Target

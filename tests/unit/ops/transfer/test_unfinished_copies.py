@@ -17,8 +17,8 @@ from raftstorage.client import ClientStorage, ClusterError
 from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS, Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment, blob_name
-from raftstorage.client.cluster import admin, gc_marker
-from raftstorage.client.cluster.filling import read_fill_state
+from raftstorage.client.cluster.calls import admin, gc_marker
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.node.node import Node
 from raftstorage.node.versions import Versions

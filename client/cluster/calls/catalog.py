@@ -22,7 +22,7 @@ from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import call_outside_loop
 
 if TYPE_CHECKING:
-    from .cluster import Cluster
+    from ..cluster import Cluster
 
 #: How long one node may take to respond before the next node is tried.
 ATTEMPT_TIMEOUT_SECONDS = 5.0

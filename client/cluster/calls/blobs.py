@@ -28,9 +28,9 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.files import start_writeback, sync
 from raftstorage.proto.util.malloc import keep_freed_memory
 
-from .blob_pipe import Pipe
-from .cluster import Cluster
-from .loop import Waiter
+from ..blob_pipe import Pipe
+from ..cluster import Cluster
+from ..loop import Waiter
 
 #: The number of bytes that an upload reads ahead from its file.
 READ_AHEAD_BYTES = 2 << 20

@@ -41,10 +41,10 @@ from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
 
-from .catch_up import CatchUp
-from .invalidations import InvalidationQueue
-from .loop import Result
-from .metrics import ConnectionStats, Metrics
+from ..loop import Result
+from ..metrics import ConnectionStats, Metrics
+from ..snapshots.catch_up import CatchUp
+from ..snapshots.invalidations import InvalidationQueue
 from .paths import Dial
 from .runner import FlowRunner, abort_flow
 from .session import MAX_REPEATED_RELEASES, REFUSALS, Connection, Redirect, dial

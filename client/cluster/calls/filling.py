@@ -10,7 +10,7 @@ from raftstorage.proto import FILLING_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
 
-from .cluster import Cluster
+from ..cluster import Cluster
 
 
 class FillState(NamedTuple):

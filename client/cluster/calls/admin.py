@@ -27,8 +27,8 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
 
+from ..cluster import Cluster
 from . import gc_marker
-from .cluster import Cluster
 from .filling import read_fill_state
 from .times import read_clock_evidence, report_cutoff, resolve_pack_time
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from raftstorage.client.routing.retry import Flow, FlowInput, Response, Send, Signal, Step, StreamLost
 from raftstorage.proto import storage_pb2 as pb
 
-from .loop import Result
+from ..loop import Result
 from .multipart import CancelRequest
 from .session import Connection
 

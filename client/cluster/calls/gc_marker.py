@@ -18,7 +18,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import unwrap
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
-from .cluster import Cluster
+from ..cluster import Cluster
 
 MAX_ATTEMPTS = 50
 MARK_ATTRIBUTE = KEEP_GARBAGE_ATTRIBUTE

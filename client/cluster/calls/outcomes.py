@@ -7,7 +7,7 @@ from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 
-from .cluster import Cluster
+from ..cluster import Cluster
 
 
 def require_remembered(cluster: Cluster, unknown: CommitOutcomeUnknown) -> None:

@@ -29,7 +29,7 @@ from raftstorage.proto.tids import (
     timestamp_tid,
 )
 
-from .cluster import Cluster
+from ..cluster import Cluster
 
 log = logging.getLogger(__name__)
 

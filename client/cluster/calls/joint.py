@@ -14,9 +14,9 @@ from raftstorage.client.routing.payload import Body, LargeBody
 from raftstorage.client.routing.retry import Call, error_after_send
 from raftstorage.proto import storage_pb2 as pb
 
-from .cluster import Cluster
-from .loop import Waiter
-from .runner import FlowRunner
+from ..cluster import Cluster
+from ..loop import Waiter
+from ..streams.runner import FlowRunner
 
 
 class Participant(NamedTuple):

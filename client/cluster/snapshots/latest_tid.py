@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
 
-from .loop import Result, Waiter
+from ..loop import Result, Waiter
 
 #: The interval at which the start of a transaction checks whether to keep waiting for the latest tid.
 LATEST_TID_WAIT_SECONDS = 0.5

@@ -1,0 +1,1 @@
+"""Learns which transactions have committed, so that a new snapshot includes them."""

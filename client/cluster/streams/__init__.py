@@ -1,0 +1,1 @@
+"""The connections to the replicas, and the sending of calls over them."""
