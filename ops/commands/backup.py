@@ -6,22 +6,11 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from raftstorage.client.backup.archive import Archive
-from raftstorage.client.backup.keys import create_key_file
-from raftstorage.client.backup.locations import open_store
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
-from raftstorage.ops.backups import prune as prune_module
-from raftstorage.ops.backups import single
-from raftstorage.ops.backups.adoption import adopt_backups
-from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
-from raftstorage.ops.backups.job import FilesLost, open_backup_job
-from raftstorage.ops.backups.prune import parse_retention
-from raftstorage.ops.backups.writer import Progress
-from raftstorage.ops.commands import backup_all
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes, track_count
@@ -104,6 +93,15 @@ def make(
     Bucket credentials are read from the environment, as in the cloud provider's own tools.
     """
 
+    from raftstorage.client.backup.archive import Archive
+    from raftstorage.client.backup.locations import open_store
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
+    from raftstorage.ops.backups.job import FilesLost, open_backup_job
+    from raftstorage.ops.backups.prune import parse_retention
+    from raftstorage.ops.backups.writer import Progress
+    from raftstorage.ops.commands import backup_all
+
     def print_progress(done: Progress) -> None:
         _print_outcome(single.describe_progress(done), as_json)
 
@@ -164,6 +162,9 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
     The exit status is then 1.
     """
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all
+
     if backups := backup_all.open_set(place):
         _print_outcome(backup_all.list_points(backups, as_json=as_json), as_json)
     else:
@@ -178,6 +179,9 @@ def verify(place: BackupLocation, as_json: JsonOption = False) -> None:
 
     Exits with status 1 if a problem is found.
     """
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all
+
     if backups := backup_all.open_set(place):
         _print_outcome(backup_all.verify(backups), as_json)
     else:
@@ -202,6 +206,9 @@ def try_(
     The directory is created in TMPDIR, which needs space for the whole database. Exits with status 1 if the
     restore fails, if it lacks referenced objects that the database had, or if the result cannot be reported.
     """
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.commands import backup_all
+
     if from_:
         check_addresses(from_)
     if all_ or backup_all.open_set(place):
@@ -233,6 +240,12 @@ def prune(
     Nothing is dropped unless every retained point can be restored. Files that are no longer needed are deleted by
     the next prune that runs at least six hours later.
     """
+    from raftstorage.client.backup.locations import open_store
+    from raftstorage.ops.backups import prune as prune_module
+    from raftstorage.ops.backups import single
+    from raftstorage.ops.backups.backup_set import find_enclosing_set
+    from raftstorage.ops.commands import backup_all
+
     rules = prune_module.parse_retention(keep)
     if enclosing := find_enclosing_set(open_store(place)):
         raise CommandError(
@@ -266,6 +279,8 @@ def adopt(
     This deletes nothing. Once the recovered cluster has saved a transaction of its own, the original cluster can
     no longer continue the backup, so never adopt a backup for a test copy.
     """
+    from raftstorage.ops.backups.adoption import adopt_backups
+
     check_addresses(from_)
     if not yes and adopt_backups(place, from_, wait_timeout, dry_run=True)[0]:
         question = f"Is the cluster that was backed up to {place} gone for good? Type yes to adopt the backup: "
@@ -288,6 +303,8 @@ def keygen(
 
     Pass the file with --key-file to every command that uses the backup. The `age` tool accepts the file too.
     """
+    from raftstorage.client.backup.keys import create_key_file
+
     key = create_key_file(file)
     text = (
         f"created the backup key {key.id} in {file}\n"

@@ -8,14 +8,12 @@ from functools import partial
 from typing import Annotated
 
 import typer
-from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.node.diagnostics.status import find_leader_reply
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import Outcome, list_names
 from raftstorage.ops.admin.pack import tid_to_pack_to
-from raftstorage.ops.admin.pack_preview import preview_pack
 from raftstorage.ops.admin.polling import query_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, JsonOption, LeaderTimeout, duration_option
@@ -108,6 +106,8 @@ def _list_databases(addresses: str, timeout: float) -> list[str]:
 
 def _run_preview(title: str, preview: Callable[[], Outcome], as_json: bool) -> Outcome:
     """Show a preview. A failure is shown too, and leaves the decision to the operator."""
+    from raftstorage.client.backup.stores import BackupError
+
     try:
         outcome = preview()
     except (BackupError, ClusterError, CommandError, OSError) as error:
@@ -117,6 +117,8 @@ def _run_preview(title: str, preview: Callable[[], Outcome], as_json: bool) -> O
 
 
 def _preview_pack(addresses: str, days: float | None, timeout: float) -> Outcome:
+    from raftstorage.ops.admin.pack_preview import preview_pack
+
     preview = preview_pack(addresses, tid_to_pack_to(days, None, time.time()), None, timeout, is_confirmed=True)
     return Outcome(preview.as_json(), "\n".join(preview.lines()))
 

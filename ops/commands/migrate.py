@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import sys
 import traceback
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.client import StepFailed, Steps, StepState, step_states
-from raftstorage.client import migrate as run
 from raftstorage.client.cluster.calls.filling import require_not_filling
-from raftstorage.client.migrations.steps import load_steps
-from raftstorage.client.zodb import POSException
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ApplicationDatabaseOption, ClusterTimeout, JsonOption
@@ -21,6 +17,9 @@ from raftstorage.ops.output.progress import TerminalProgress
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
 from raftstorage.proto.util.text import format_count
 from rich.progress import TaskProgressColumn, TextColumn
+
+if TYPE_CHECKING:
+    from raftstorage.client import Steps, StepState
 
 
 @cli_command
@@ -49,6 +48,9 @@ def migrate(
     Applications can keep using the database. An interrupted migration resumes when the command is run again. The
     working directory is added to the import path. Exits with status 1 if a step fails.
     """
+    from raftstorage.client import StepFailed, step_states
+    from raftstorage.client import migrate as run
+
     if addresses.startswith("backup:") and not status:
         raise ValueError(
             "cannot migrate a backup, because it is read-only: restore it, and migrate the restored database"
@@ -86,6 +88,8 @@ def migrate(
 
 def _is_empty(addresses: str, wait_timeout: float) -> bool:
     """Return whether the database has no root yet. Raises EmbeddedError if a directory has no database."""
+    from raftstorage.client.zodb import POSException
+
     if addresses == "memory:":
         return True
     try:
@@ -96,6 +100,8 @@ def _is_empty(addresses: str, wait_timeout: float) -> bool:
 
 
 def _import_steps(module: str) -> Steps:
+    from raftstorage.client.migrations.steps import load_steps
+
     try:
         return load_steps(module)
     except ValueError:  # its message already explains the problem

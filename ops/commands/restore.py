@@ -13,16 +13,6 @@ from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
-from raftstorage.ops.backups.gc_mark import has_backup_mark
-from raftstorage.ops.backups.restore import is_empty_directory
-from raftstorage.ops.backups.restore_targets import (
-    restore_to_cluster,
-    restore_to_directory,
-    select_all,
-    select_one,
-)
-from raftstorage.ops.backups.single import describe_restored, format_point_in_time
-from raftstorage.ops.commands.restore_in_place import run_in_place
 from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
@@ -87,6 +77,17 @@ def restore(
     directories can then join it. An interrupted restore with --to resumes when you run it again. To read a backup
     without restoring it, open "backup:LOCATION?at=TIME".
     """
+    from raftstorage.ops.backups.gc_mark import has_backup_mark
+    from raftstorage.ops.backups.restore import is_empty_directory
+    from raftstorage.ops.backups.restore_targets import (
+        restore_to_cluster,
+        restore_to_directory,
+        select_all,
+        select_one,
+    )
+    from raftstorage.ops.backups.single import describe_restored, format_point_in_time
+    from raftstorage.ops.commands.restore_in_place import run_in_place
+
     if (directory is None) == (not to):
         raise CommandError("give either --dir, for a new data directory, or --to, for a running cluster", 2)
     if initial and (in_place or storage or not to):

@@ -7,33 +7,18 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from raftstorage.client import Connection, Database
-from raftstorage.client import open as open_database
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.cluster.calls.times import resolve_time
-from raftstorage.client.collections import NotUnique, StillReferred
-from raftstorage.client.objects.history.revert import apply_plan
-from raftstorage.client.objects.history.revert_plan import (
-    RevertPlan,
-    RevertRefused,
-    SharedPolicy,
-    describe_shared,
-    plan_revert,
-)
-from raftstorage.client.objects.indexes.audit import IndexMismatch
-from raftstorage.client.objects.mvcc import current_serial
-from raftstorage.client.objects.records.graph import iter_prefetched
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, open_objects
 from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
-from raftstorage.ops.inspection.revert_target import RevertTarget
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
@@ -47,6 +32,11 @@ from raftstorage.proto.tids import (
     seconds_to_tid,
 )
 from raftstorage.proto.util.text import format_count
+
+if TYPE_CHECKING:
+    from raftstorage.client import Connection, Database
+    from raftstorage.client.objects.history.revert_plan import RevertPlan
+    from raftstorage.ops.inspection.revert_target import RevertTarget
 
 
 class Shared(StrEnum):
@@ -99,6 +89,17 @@ def revert(
     it only if you trust all writers. For Zope and Plone use `undo` or `restore --in-place`. Exit status: 0 done,
     1 refused, 2 invalid arguments.
     """
+    from raftstorage.client.collections import NotUnique, StillReferred
+    from raftstorage.client.objects.history.revert import apply_plan
+    from raftstorage.client.objects.history.revert_plan import (
+        RevertRefused,
+        SharedPolicy,
+        describe_shared,
+        plan_revert,
+    )
+    from raftstorage.client.objects.indexes.audit import IndexMismatch
+    from raftstorage.ops.inspection.revert_target import RevertTarget
+
     sys.path.insert(0, "")
     policy: SharedPolicy = "skip" if shared is Shared.SKIP else "include"
     with (
@@ -163,6 +164,8 @@ def revert(
 def _describe_plan(
     connection: Connection, past: Connection, plan: RevertPlan, target: RevertTarget
 ) -> dict[str, Any]:
+    from raftstorage.client.objects.records.graph import iter_prefetched
+
     def describe(source: Connection, oid: bytes) -> dict[str, Any]:
         cls = type(source.get(oid))
         return {"oid": f"0x{int.from_bytes(oid):02x}", "class": f"{cls.__module__}.{cls.__qualname__}"}
@@ -215,6 +218,8 @@ def _open_snapshot(
 
     For a backup, the time is that of a transaction up to `at`.
     """
+    from raftstorage.client import open as open_database
+
     if not backup:
         with db.at(_resolve_time(db, at)) as past:
             yield past, format_tid_time(parse_point_in_time(at)), lambda oids: None
@@ -228,6 +233,8 @@ def _open_snapshot(
 
 def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
     """Warn if a reverted object was last changed by a joint commit, or if another database may share it."""
+    from raftstorage.client.objects.mvcc import current_serial
+
     tids = {current_serial(connection, oid) for oid in plan.changed[:MAX_LATEST_TIDS]} - {Z64}
     advice = "the two may no longer match. `raftstorage undo --with {name}` reverses a transaction in both"
     cluster = connection.db().storage.cluster

@@ -14,9 +14,6 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.client import ClusterError
-from raftstorage.client.backup.keys import InvalidKeyFile
-from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.stores import BackupError, KeyMismatch
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import admin
 from raftstorage.client.cluster.calls.admin import SiteRoleRefused, set_site_role
@@ -28,24 +25,10 @@ from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, timeout_option
-from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.connect.storages import ClusterConnections, check_addresses, normalize_site
 from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
-from raftstorage.ops.sites.decision import Decision, decide_promotion
 from raftstorage.ops.sites.fencing import FoundSite, NotPrimary, describe_distrust, find_primary
-from raftstorage.ops.sites.follow_all import ClusterFollower
-from raftstorage.ops.sites.pairing import SiteCatalog
-from raftstorage.ops.sites.promote import CatchUpFailed, force_promote, new_takeover_id, switch_over
-from raftstorage.ops.sites.promote_all import ClusterPromotion
-from raftstorage.ops.sites.replicator import (
-    EXPECTED_ERRORS,
-    Replicator,
-    fence_old_primary,
-    reserve_as_secondary,
-    switch_source,
-)
-from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.addresses import split_database
 from raftstorage.proto.databases import is_default_name
@@ -103,6 +86,8 @@ def promote(
     later to fence it. Exit status: 0 done, 1 refused, 3 the other site does not respond and the role of this
     cluster is unchanged.
     """
+    from raftstorage.ops.sites.promote_all import ClusterPromotion
+
     check_addresses(addresses)
     site = site and normalize_site(site)
     if is_backup(site):
@@ -186,6 +171,8 @@ def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) 
 
 def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Connect, *, force: bool) -> None:
     """Make a fenced former primary accept writes again. Without `force`, explain the alternatives instead."""
+    from raftstorage.ops.sites.promote import force_promote
+
     site = find_primary(standing.site, connect).address
     if not force:
         back = (
@@ -204,6 +191,11 @@ def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Conn
 
 def _replicate_rest_of_backup(cluster: Cluster, backup: str, following: bytes, *, force: bool) -> bytes:
     """Replicate the remaining transactions from the backup, and return the replication id to use from now on."""
+    from raftstorage.client.backup.keys import InvalidKeyFile
+    from raftstorage.client.backup.stores import KeyMismatch
+    from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, Replicator
+    from raftstorage.ops.sites.sources import open_backup_source
+
     try:
         follower = Replicator(open_backup_source(backup), cluster, backup)
         following = follower.begin(following)
@@ -234,6 +226,10 @@ def _promote_secondary(
     `following` is the replication id that this cluster had when the command started. `connect` is used to find the
     primary site if `site` is not the primary.
     """
+    from raftstorage.ops.sites.decision import Decision, decide_promotion
+    from raftstorage.ops.sites.promote import CatchUpFailed, new_takeover_id, switch_over
+    from raftstorage.ops.sites.replicator import switch_source
+
     takeover = new_takeover_id()
     try:
         source = other()
@@ -311,6 +307,8 @@ def _force_failover(
     is_source: bool,
 ) -> None:
     """Promote by force. `is_source` is False if `site` is not the site that this cluster replicates from."""
+    from raftstorage.ops.sites.promote import force_promote
+
     standing = force_promote(cluster, takeover, site, following)
     if standing.common == Z64:
         echo(f"this cluster accepts writes, but is empty: nothing was replicated from {_describe_site(site)}")
@@ -331,6 +329,8 @@ def _fence_old_primary(
     cluster: Cluster, other: ConnectToOtherSite, site: str, standing: Standing, *, gone: bool
 ) -> None:
     """Fence the old primary site after a forced failover, or with `gone` record that it will never run again."""
+    from raftstorage.ops.sites.replicator import fence_old_primary
+
     if gone:
         set_site_role(cluster, Stand(told=standing.takeover))
         echo(f"{_describe_site(site)} will not be fenced: make sure that it never runs again")
@@ -448,6 +448,9 @@ def follow(
     are unreachable. When restarted, on any machine, it resumes from the secondary site's position. It is safe to
     run several instances concurrently.
     """
+    from raftstorage.ops.sites.follow_all import ClusterFollower
+    from raftstorage.ops.sites.pairing import SiteCatalog
+
     site = normalize_site(site)
     check_addresses(to)
     thread = " (%(threadName)s)" if all_ else ""
@@ -480,6 +483,10 @@ def follow(
 
 
 def _warn_of_backup_set(site: str) -> None:
+    from raftstorage.client.backup.locations import open_store
+    from raftstorage.client.backup.stores import BackupError
+    from raftstorage.ops.backups.backup_set import is_backup_set
+
     with suppress(BackupError):  # the replicator reports a store that cannot be read
         if is_backup(site) and is_backup_set(open_store(site.removeprefix(BACKUP_PREFIX))):
             echo("warning: replicating only the default database. For the others, use --all", err=True)
@@ -502,6 +509,9 @@ def _follow_database(
     describe_problem: Callable[[], str] = str,
 ) -> None:
     """Replicate one database for as long as `is_wanted` returns True."""
+    from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
+    from raftstorage.ops.sites.sources import open_backup_source
+
     name, reach = "raftstorage follow", partial(_connect_briefly, site_tls, wait_timeout)
 
     def follow_until_replaced(cluster: Cluster, *, waits: bool) -> None:

@@ -238,21 +238,10 @@ def test_no_port_is_returned_twice_before_its_node_can_bind_it() -> None:
     assert len(set(ports)) == 900
 
 
-#: The commands whose modules import ZODB. Every other command must load without it.
-RECORD_COMMANDS = ["backup", "confirm-time", "follow", "migrate", "promote", "restore", "revert"]
-
-
-@pytest.mark.parametrize(
-    ("names", "unneeded"),
-    [
-        pytest.param("commands", ("raftstorage.node", "rocksdict"), id="all commands"),
-        pytest.param(f"set(commands) - set({RECORD_COMMANDS})", ("ZODB",), id="all other commands"),
-    ],
-)
-def test_commands_do_not_import_what_they_do_not_need(names: str, unneeded: tuple[str, ...]) -> None:
+def test_commands_do_not_import_what_they_do_not_need() -> None:
     code = (
         "import sys, typer, raftstorage.ops.local; from raftstorage.ops.cli import app;"
-        f"commands = typer.main.get_command(app).commands; [commands[name] for name in {names}];"
+        "commands = typer.main.get_command(app).commands; [commands[name] for name in commands];"
         "print(json.dumps(sorted(sys.modules)))"
     )
     done = subprocess.run(
@@ -264,4 +253,4 @@ def test_commands_do_not_import_what_they_do_not_need(names: str, unneeded: tupl
     modules: list[Any] = json.loads(done.stdout)
     # The diagnostics package is the one part of the node that commands use. It imports only `proto`.
     modules = [m for m in modules if m != "raftstorage.node" and not m.startswith("raftstorage.node.diagnostics")]
-    assert not [m for m in modules if m.startswith(unneeded)]
+    assert not [m for m in modules if m.startswith(("raftstorage.node", "rocksdict", "ZODB"))]

@@ -207,7 +207,7 @@ def test_completed_promotion_is_not_reported_as_failed(
         switch_over(site, secondary, where, takeover if is_own else new_takeover_id())
         raise ClientDisconnected("no leader answered")
 
-    monkeypatch.setattr("raftstorage.ops.commands.sites.switch_over", fails_late)
+    monkeypatch.setattr("raftstorage.ops.sites.promote.switch_over", fails_late)
     with nullcontext() if is_own else pytest.raises(CommandError, match="another command"):
         _promote_secondary(
             secondary,
