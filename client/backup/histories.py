@@ -69,7 +69,7 @@ class Histories:
             last = same[0].plausible_end
             if self._periods:
                 following = self._periods[0].first
-                if timestamp_tid(same[0].time) > following:  # the clock was set back, so this time proves nothing
+                if timestamp_tid(same[0].time) > following:  # the clock stepped back, so this time proves nothing
                     last = min(first, following)
                 first, last = min(first, following), min(last, previous_tid(following))
             self._periods.insert(0, _Period(same[0].databases, first, last))

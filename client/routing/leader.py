@@ -66,7 +66,7 @@ SEND, WAIT, PAUSE, EXPIRED, DONE = State  # a global is faster to read than a me
 
 
 class Pause(enum.Enum):
-    NONE = "send the next attempt at once"
+    NONE = "send the next attempt immediately"
     BACKOFF = "exponential backoff, which any event cuts short"
     REQUESTED = "as long as the node asks, unless another node becomes the leader"
     PROMOTION = "READ_ONLY_RETRY_SECONDS, unless another node becomes the leader"

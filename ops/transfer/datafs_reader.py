@@ -42,7 +42,7 @@ _HEADER = re.compile(rb"(?=.{8}\0{3}.{5}[ pu].{6})", re.DOTALL)
 #: The format of Data.fs.checked, excluding its trailing checksum: the inode of Data.fs, and an IntactPrefix.
 _CHECKPOINT = struct.Struct(">QQ8s8s")
 _DATA_HEADER = struct.Struct(DATA_HDR)
-#: A transaction up to this size is read at once, and its records are kept in memory.
+#: A transaction up to this size is read in one call, and its records are kept in memory.
 MAX_BUFFERED_TRANSACTION_BYTES = 4 << 20
 _UNREADABLE = (CorruptedError, POSError, ValueError, struct.error, UnicodeDecodeError)
 

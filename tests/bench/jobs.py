@@ -112,7 +112,7 @@ def build_source(directory: Path, objects: int) -> None:
 
 
 def prepare_source(base: Path, objects: int) -> Path:
-    """Return the directory of a source of this size. Another process builds it, so that this one stays small."""
+    """Return the directory of a source of this size. Another process builds it, so that the caller stays small."""
     source = base / f"source-{objects}"
     if not source.exists():
         unfinished = Path(tempfile.mkdtemp(dir=base))

@@ -34,8 +34,8 @@ from ..loop import Waiter
 
 #: The number of bytes that an upload reads ahead from its file.
 READ_AHEAD_BYTES = 2 << 20
-#: The limits for a transaction's small blobs in flight. The leader has no more bytes in its log at once, and on a
-#: slow connection a larger window would use up the timeout of the last upload.
+#: The limits for a transaction's small blobs in flight. The leader has no more bytes in its log at a time, and
+#: on a slow connection a larger window would use up the timeout of the last upload.
 MAX_SMALL_UPLOADS, MAX_SMALL_UPLOAD_BYTES = 256, 2 * BLOB_CHUNK_BYTES
 #: Read size for copying a blob file of an in-process node.
 COPY_BUFFER_BYTES = 1 << 20

@@ -90,7 +90,7 @@ EXEMPT = {
     "only read": "status, top, verify, browse, log, show, backup list, backup verify, blobs verify, database list",
     "change only which cluster may continue a backup": "backup adopt",
     "change settings, not data": "database create, database quota, database rename, keep-garbage, clients",
-    "delete nothing, but let later packs and prunes go on": "confirm-time",
+    "delete nothing, but let later packs and prunes continue": "confirm-time",
     "make the ordinary commits of the user's code": "migrate",
     "run nodes or change the membership, which the simulator covers": "serve, up, member, transfer-leader",
     "use their own data": "demo, drill, bench",
