@@ -513,16 +513,20 @@ class ConnectedClient(_message.Message):
     def __init__(self, client: _Optional[_Union[Client, _Mapping]] = ..., seconds: _Optional[float] = ..., roles: _Optional[_Iterable[str]] = ..., read_only: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., waits: _Optional[_Iterable[_Union[Wait, _Mapping]]] = ...) -> None: ...
 
 class EndClientRequest(_message.Message):
-    __slots__ = ("id",)
+    __slots__ = ("id", "node_id")
     ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     id: str
-    def __init__(self, id: _Optional[str] = ...) -> None: ...
+    node_id: int
+    def __init__(self, id: _Optional[str] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class EndClientReply(_message.Message):
-    __slots__ = ("aborted",)
+    __slots__ = ("aborted", "node_id")
     ABORTED_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     aborted: int
-    def __init__(self, aborted: _Optional[int] = ...) -> None: ...
+    node_id: int
+    def __init__(self, aborted: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class Validity(_message.Message):
     __slots__ = ("begin", "end", "authority")

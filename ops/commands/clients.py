@@ -41,17 +41,20 @@ class ClientSessions:
             yield from session.waits
 
 
-def _query_clients(cluster: ClusterPoller, nodes: dict[str, int], timeout: float) -> dict[str, Any]:
-    """Return by address the ClientsReply of each of the `nodes`, or a NodeStatus with the error.
+def _call_nodes(
+    cluster: ClusterPoller, method: str, request: Any, nodes: dict[str, int], timeout: float
+) -> dict[str, Any]:
+    """Return by address the response of each of the `nodes`, or a NodeStatus with the error.
 
     A gRPC proxy chooses a backend for each call, so a call that another node has answered is repeated.
     """
-    request, pending = pb.ClientsRequest(database=cluster.database), list(nodes)
+    pending = list(nodes)
     answers: dict[str, Any] = {}
     for _ in range(MAX_RESAMPLES):
-        answers |= cluster.call("Clients", request, timeout, pending)
+        answers |= cluster.call(method, request, timeout, pending)
         replies = {address: each for address, each in answers.items() if not isinstance(each, NodeStatus)}
-        if not (pending := [address for address, each in replies.items() if each.node_id != nodes[address]]):
+        pending = [address for address, each in replies.items() if each.node_id not in (0, nodes[address])]
+        if not pending:
             break
     return answers | {each: NodeStatus(each, None, f"node {nodes[each]} did not get the call") for each in pending}
 
@@ -67,7 +70,8 @@ def list_clients(cluster: ClusterPoller, timeout: float) -> tuple[list[ClientSes
     if not reachable:
         raise CommandError("; ".join(errors))
     found: dict[tuple[str, str], ClientSessions] = {}
-    for address, answer in _query_clients(cluster, reachable, timeout).items():
+    request = pb.ClientsRequest(database=cluster.database)
+    for address, answer in _call_nodes(cluster, "Clients", request, reachable, timeout).items():
         if isinstance(answer, NodeStatus):
             older = answer.error.startswith("UNIMPLEMENTED")
             errors.append(f"{address} runs an older version that cannot list clients" if older else
@@ -125,8 +129,11 @@ def end(
     with ClusterPoller(addresses) as cluster:
         found, errors = list_clients(cluster, timeout)
         entry = _find_client(found, client)
-        request = pb.EndClientRequest(id=entry.info.client.id)
-        answers = cluster.call("EndClient", request, timeout, entry.addresses)
+        answers: dict[str, Any] = {}
+        for address, (node_id, _) in zip(entry.addresses, entry.sessions, strict=True):
+            if address not in answers:
+                request = pb.EndClientRequest(id=entry.info.client.id, node_id=node_id)
+                answers |= _call_nodes(cluster, "EndClient", request, {address: node_id}, timeout)
     aborted, failed = 0, list(errors)
     for address, answer in answers.items():
         if not isinstance(answer, NodeStatus):

@@ -349,11 +349,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return reply
 
     async def EndClient(self, request: pb.EndClientRequest, context: Any) -> pb.EndClientReply:  # noqa: N802
+        if request.node_id not in (0, self._driver.node_id):
+            return pb.EndClientReply(node_id=self._driver.node_id)
         results = [service.clients.disconnect(request.id) for service in self._sources.services.values()]
         aborted = [count for count in results if count is not None]
         if not aborted:
             await context.abort(grpc.StatusCode.NOT_FOUND, "no such client is connected to this node")
-        return pb.EndClientReply(aborted=sum(aborted))
+        return pb.EndClientReply(aborted=sum(aborted), node_id=self._driver.node_id)
 
     async def Databases(self, request: pb.DatabasesRequest, context: Any) -> pb.DatabasesReply:  # noqa: N802
         if request.read_barrier:

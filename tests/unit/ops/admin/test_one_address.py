@@ -17,9 +17,10 @@ from raftstorage.node.diagnostics.status import has_quorum, leader_of
 from raftstorage.ops.admin.members import list_members
 from raftstorage.ops.admin.polling import ClusterPoller, query_cluster
 from raftstorage.ops.admin.verify import verify
-from raftstorage.ops.commands.clients import list_clients
+from raftstorage.ops.commands.clients import clients_app, list_clients
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
+from typer.testing import CliRunner
 from ZODB.utils import p64
 
 SECONDS = 30.0
@@ -43,6 +44,7 @@ class MockCluster:
         self.addresses = {node: self._serve(lambda node=node: node, stack) for node in (*FOUNDERS, 4)}
         self._backends = iter(FOUNDERS)
         self._random = random
+        self.ended = []
         self.proxy = self._serve(lambda: next(self._backends), stack)
 
     def restart_proxy(self, position: int) -> None:
@@ -103,6 +105,12 @@ class MockAdmin(admin_pb2_grpc.AdminServicer):
         reply.clients.add().client.id = f"client of node {reply.node_id}"
         return reply
 
+    def EndClient(self, request, context):
+        if (node := self.route(context)[0]) != request.node_id:
+            return pb.EndClientReply(node_id=node)
+        self.cluster.ended.append((node, request.id))
+        return pb.EndClientReply(node_id=node, aborted=1)
+
     def Verify(self, request, context):
         if p64(self.route(context)[2]) < request.tid:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this node does not have the transaction")
@@ -143,3 +151,12 @@ def test_clients_are_listed_once_for_each_node() -> None:
         with ClusterPoller(cluster.proxy) as poller:
             found, errors = list_clients(poller, SECONDS)
     assert (sorted(node for each in found for node, _ in each.sessions), errors) == (sorted(cluster.members), [])
+
+
+def test_a_client_is_ended_on_the_node_that_has_its_session() -> None:
+    with ExitStack() as stack:
+        cluster = MockCluster(0, "lagging", stack)
+        cluster.restart_proxy(3)  # the leader also lists the clients, and the victim gets the next call
+        client = f"client of node {cluster.leader}"
+        result = CliRunner().invoke(clients_app, ["end", client, "--database", cluster.proxy, "--timeout", "30"])
+    assert (result.exit_code, cluster.ended) == (0, [(cluster.leader, client)]), result.output
