@@ -562,6 +562,8 @@ def _seeks_items(jar: Any, ranges: Sequence[Range]) -> bool:
 
 def _require_no_searched_items(jar: Any, name: str, ranges: Sequence[Range], value: Any) -> None:
     """Raise TypeError if a search could be meant for the items of an object that is indexed as a whole."""
+    if getattr(value, "_p_oid", None) and contains_key(ranges, (OBJECT, value._p_oid)):
+        return  # the search finds this object, whatever its items are
     if ranges and (ranges[-1].low[0] != OBJECT or is_container(value)) and _seeks_items(jar, ranges):
         _require_single_value(name, value)
 

@@ -338,9 +338,9 @@ def test_one_container_among_other_values_is_noticed(connection, create, index, 
     if state == "rebuilt":
         things.rebuild()
         connection.sync()
-    for searched in (item, one_of(item, values[1])):
-        with pytest.raises(TypeError, match="a member has a PersistentList"):
-            list(things.find(v=searched))
+    with pytest.raises(TypeError, match="a member has a PersistentList"):
+        list(things.find(v=item))
+    assert {0, 1} <= set(numbers(things.find(v=one_of(item, values[1]))))  # nothing can be missed
     assert list(things.find(v=values[1])) == [owner]
     things.remove(owner)
     assert 0 in numbers(things.find(v=item))
