@@ -235,7 +235,11 @@ class FragmentMachine(EngineMachine):
 
 
 def test_fragments_match_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, size in (("apply.MAX_INLINE_BYTES", 8), ("apply.OIDS_PER_PAGE", 2), ("schema.CHUNK_BYTES", 5)):
+    for name, size in (
+        ("commits.apply.MAX_INLINE_BYTES", 8),
+        ("commits.apply.OIDS_PER_PAGE", 2),
+        ("schema.CHUNK_BYTES", 5),
+    ):
         monkeypatch.setattr(f"raftstorage.node.engine.{name}", size)
     monkeypatch.setattr(ChunkStore, "blob_chunk_bytes", CHUNK)
     explore(FragmentMachine, 12, steps=30)

@@ -9,7 +9,7 @@ from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 from ZODB.POSException import StorageError
 
-MODULES = "ops.commands.pack ops.admin.pack client.cluster.admin client.storage.pack client.objects.database"
+MODULES = "ops.commands.pack ops.admin.pack client.cluster.calls.admin client.storage.pack client.objects.database"
 DAY = 86_400
 
 
