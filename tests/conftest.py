@@ -123,7 +123,8 @@ def _restore_sigint() -> None:
 def pytest_configure(config: pytest.Config) -> None:
     _restore_sigint()
     _partition_ports()
-    config.pluginmanager.import_plugin("tests.support.watchdog")
+    for plugin in ("tiers", "watchdog"):
+        config.pluginmanager.import_plugin(f"tests.support.{plugin}")
     gc.set_threshold(GC_THRESHOLD)
     # Disable Hypothesis' deadlines: a slow example on a busy host is not a failure.
     settings.register_profile("untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])

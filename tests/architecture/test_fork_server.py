@@ -1,6 +1,10 @@
 """The fork server, which starts nodes and commands for the tests, has its modules loaded."""
 
+import pytest
+
 from tests.support.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 
 def test_fork_server_preloads_its_modules() -> None:

@@ -12,6 +12,8 @@ import pytest
 from docs.generate import COMMAND, PAGES, REFERENCE_DIRECTORY, find_stale_pages, python_api
 from docs.generate.markdown import format_docstring
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 
 

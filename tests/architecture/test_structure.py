@@ -224,6 +224,7 @@ NODE_ONLY_MODULES = (
 )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("module", ["raftstorage.client", "raftstorage.ops.cli"])
 def test_clients_run_without_node_dependencies(module: str) -> None:
     script = (

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.watchdog import EXIT_STATUS
 
+pytestmark = pytest.mark.integration
+
 HEADER = """
 import contextlib, threading
 from conftest import hung

@@ -88,6 +88,7 @@ def test_strict(monkeypatch):
             client.open("memory:", **options)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "pack"),
     [

@@ -10,6 +10,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.options import DATABASE_OPTIONS, STORAGE_OPTIONS, InvalidOption
 from raftstorage.proto.util.text import parse_boolean
 
+pytestmark = pytest.mark.integration
+
 INVALID = [
     *(
         (name, value)

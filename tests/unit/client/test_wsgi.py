@@ -16,6 +16,8 @@ from ZODB.POSException import ConflictError
 
 from tests.unit.node.databases import start_nodes
 
+pytestmark = pytest.mark.integration
+
 _names = (f"db{number}" for number in itertools.count())
 
 

@@ -20,6 +20,7 @@ HERE = Path(__file__).parent
 ALERTS = {rule["alert"]: rule for rule in GROUP["rules"]}
 
 
+@pytest.mark.integration
 def test_alerts_fire_for_faults_only() -> None:
     promtool("check", "rules", RULES)
     promtool("test", "rules", HERE / "firing.yaml", HERE / "quiet.yaml", HERE / "weeks.yaml")

@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.support.downloads import ROOT
 from tests.unit.helm.prometheus import promtool
 
@@ -32,6 +34,7 @@ def test_stat_panels_use_instant_queries() -> None:
         assert [(target["instant"], target["range"]) for target in each["targets"]] == [(True, False)]
 
 
+@pytest.mark.integration
 def test_a_cluster_in_danger_is_not_hidden_by_another(tmp_path: Path) -> None:
     queried = {
         "Spare voters": [("{}", 0)],

@@ -60,6 +60,7 @@ def test_only_a_backup_with_data_covers_a_database(
     assert lacks_backup([subscriber] if subscriber else [], last_tid, site) == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("without_backup", [False, True])
 def test_the_metrics_follow_the_backup_job(tmp_path: Path, without_backup: bool) -> None:
     with start_nodes(tmp_path, 1, without_backup=without_backup) as nodes, Hosting(nodes) as hosting:

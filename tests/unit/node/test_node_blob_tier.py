@@ -36,6 +36,8 @@ from tests.support.certificates import Authority
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 LARGE, MEDIUM, SMALL = os.urandom(1_300_000), os.urandom(70_000), b"small"
 
 

@@ -13,6 +13,8 @@ from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.ops.local import free_ports
 
+pytestmark = pytest.mark.integration
+
 
 class CancelledAt:
     """Awaits `work`, and cancels its task at await point number `last`, if it gets that far."""

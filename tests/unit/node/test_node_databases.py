@@ -30,6 +30,8 @@ from ZODB.POSException import POSKeyError, ReadOnlyError, StorageError
 from tests.support.in_process import SECONDS, Nodes
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:

@@ -24,6 +24,8 @@ from tests.unit.node.helpers import fatal, status
 from tests.unit.node.replica.driver_cluster import until
 from tests.unit.node.service.harness import Client
 
+pytestmark = pytest.mark.integration
+
 
 @asynccontextmanager
 async def nodes(directory: Path, count: int, reserve: int = 0) -> AsyncIterator[dict[int, Node]]:

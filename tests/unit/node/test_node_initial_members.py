@@ -6,12 +6,15 @@ import asyncio
 import shutil
 from pathlib import Path
 
+import pytest
 from raftstorage.node.membership.bootstrap import NodeIdState, _GrpcPeerProbe
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.ops.local import free_ports
 
 from tests.unit.node.replica.driver_cluster import until
+
+pytestmark = pytest.mark.integration
 
 
 async def moment() -> None:

@@ -12,6 +12,8 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -25,6 +25,8 @@ from ZODB.POSException import ConflictError, UndoError
 from tests.support.wire import WireSession, chunk, commit
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 QUOTA = 1 << 20
 LIMIT = QUOTA + MIN_MARGIN_BYTES
 

@@ -44,6 +44,8 @@ from tests.support.gated_cluster import start_gated_nodes
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 #: Elections must not depend on the load of the machine.
 STABLE = {"election_ticks": 50}
 

@@ -2,11 +2,14 @@
 
 from contextlib import closing
 
+import pytest
 from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS, Nodes
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_removed_node_redirects_a_client_of_a_database_that_it_does_not_know(tmp_path, open_storage):

@@ -35,6 +35,8 @@ from tests.support.certificates import Authority
 from tests.support.in_process import SECONDS, Nodes
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 #: The other tenant's name, which no response to the shop may contain.
 RIVAL = "rival"
 

@@ -20,6 +20,8 @@ from typer.testing import CliRunner
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def hosting(tmp_path: Path) -> Iterator[Hosting]:

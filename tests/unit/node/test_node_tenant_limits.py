@@ -25,6 +25,8 @@ from tests.support.in_process import SECONDS
 from tests.support.wire import WireSession, commit
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 MAX_CONNECTIONS = 20
 
 

@@ -42,6 +42,8 @@ from tests.support.certificates import Authority
 from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
 
+pytestmark = pytest.mark.integration
+
 
 class Load:
     """Commits continuously until `end` is called."""

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 from raftstorage.client import open as open_database
 from raftstorage.ops.local import free_ports
@@ -25,6 +26,7 @@ def test_each_node_has_its_own_volume_and_publishes_only_to_the_host() -> None:
     assert all(port.startswith("127.0.0.1:") for service in SERVICES.values() for port in service["ports"])
 
 
+@pytest.mark.integration
 def test_the_nodes_form_a_cluster_and_become_healthy(disk_directory: Path, wait_for: Callable[..., Any]) -> None:
     ports = iter(free_ports(2 * len(SERVICES)))
     addresses = {name: f"127.0.0.1:{next(ports)}" for name in SERVICES}

@@ -13,6 +13,8 @@ from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.tids import parse_point_in_time, tid_to_seconds
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 
 def test_help_is_grouped_and_imports_no_command() -> None:
     code = "import sys; sys.modules['grpc'] = None; from raftstorage.ops.cli import app; app(['-h'])"

@@ -24,6 +24,8 @@ from raftstorage.proto.transport.tls import TLS_VARIABLE
 
 from tests.support.certificates import Authority
 
+pytestmark = pytest.mark.integration
+
 STAND_IN = """
 import json, signal, sys
 from concurrent.futures import ThreadPoolExecutor

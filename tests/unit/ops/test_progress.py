@@ -17,6 +17,8 @@ from raftstorage.ops.output import progress
 from rich.console import Console
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 #: Commands to run in this order, and the title of the bar that each shows.
 LONG_COMMANDS = {
     "backup ./backup --from embedded:data": "backing up",

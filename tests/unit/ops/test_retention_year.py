@@ -11,6 +11,8 @@ import pytest
 from tests.unit.ops.backups.simulated_time import DAY
 from tests.unit.ops.retention_year import HOUR, KEEP_DAYS, Site, command
 
+pytestmark = pytest.mark.integration
+
 #: A delay is reported once it exceeds a day, and a prune's only by the next nightly backup.
 REPORT_MARGIN_DAYS = 2.1
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[3]
 #: Stands in for Python. It creates the environment from itself, and records each `pip install`.
 PYTHON = """#!/bin/sh

@@ -17,6 +17,8 @@ from raftstorage.ops.cli import app
 from raftstorage.ops.output.terminal import EXIT_BROKEN_PIPE, cli_command, echo
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 USER, NOTE = "/acl Zoë 森", "/straße\nsecond\tline"
 
 

@@ -42,6 +42,8 @@ from tests.support import in_process
 from tests.support.in_process import Nodes
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
+pytestmark = pytest.mark.integration
+
 #: The start is in the future, because gRPC compares its deadlines with the real clock.
 START, STEP, HOUR = "2080-03-01", 600, 3600
 REFUSAL = "a clock was wrong"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from google.protobuf import descriptor_pb2
 from raftstorage.proto import generate
 
@@ -48,6 +49,7 @@ def broken(frozen: bytes, current: bytes) -> list[str]:
     return sorted(name for name, shape in fields(frozen).items() if now.get(name) != shape)
 
 
+@pytest.mark.integration
 def test_generated_code_is_up_to_date() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "raftstorage.proto.generate", "--check"], capture_output=True, text=True

@@ -119,6 +119,7 @@ def test_a_truncated_record_is_rejected(cut: int) -> None:
         references(record[:-cut])
 
 
+@pytest.mark.integration
 def test_nothing_is_imported_or_called() -> None:
     """The pickles would write a file or import a module if they were executed."""
     hostile = b"cos\nsystem\n(S'echo harm > harm.txt'\ntR.cantigravity\nxkcd\n}."

@@ -198,6 +198,7 @@ def test_a_full_disk_raises_and_leaves_no_files(
     assert stray_files(tmp_path / "blobs") == []
 
 
+@pytest.mark.integration
 def test_a_real_full_disk(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()

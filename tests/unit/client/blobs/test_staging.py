@@ -58,6 +58,7 @@ blobs.load(bytes(8), bytes(8))
 """
 
 
+@pytest.mark.integration
 def test_staged_files_are_removed_only_after_their_process_dies(
     opened: Callable[..., BlobDirectory], tmp_path: Path
 ) -> None:

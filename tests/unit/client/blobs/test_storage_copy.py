@@ -30,6 +30,8 @@ from ZODB.utils import p64
 from tests.unit.client.blobs.blob_cluster import BlobCluster, content
 from tests.unit.client.blobs.directories import stray_files
 
+pytestmark = pytest.mark.integration
+
 SIZES = [0, 10, BLOB_CHUNK_BYTES, BLOB_CHUNK_BYTES + 1, 5 * BLOB_CHUNK_BYTES + 3, 200_000, 200_000, 200_000]
 
 

@@ -68,6 +68,7 @@ def loads(storage: Any) -> float:
     )
 
 
+@pytest.mark.integration
 def test_the_next_process_reuses_the_cache(open_storage: Callable[..., Any]) -> None:
     first = open_storage()
     fill(first, n=1)
@@ -79,6 +80,7 @@ def test_the_next_process_reuses_the_cache(open_storage: Callable[..., Any]) -> 
     assert second.cache.statistics().hits
 
 
+@pytest.mark.integration
 def test_changes_by_other_clients_invalidate_the_saved_cache(open_storage: Callable[..., Any]) -> None:
     first = open_storage()
     fill(first, n=1)
@@ -90,6 +92,7 @@ def test_changes_by_other_clients_invalidate_the_saved_cache(open_storage: Calla
     assert root(second) == {"n": 49}
 
 
+@pytest.mark.integration
 def test_a_cache_of_another_cluster_is_not_used(
     open_storage: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -104,6 +107,7 @@ def test_a_cache_of_another_cluster_is_not_used(
     assert "discarding the persistent cache" in caplog.text
 
 
+@pytest.mark.integration
 def test_a_cache_that_is_ahead_of_the_cluster_is_not_used(
     open_storage: Callable[..., Any], path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -123,6 +127,7 @@ def test_a_cache_that_is_ahead_of_the_cluster_is_not_used(
     assert "discarding the persistent cache" in caplog.text
 
 
+@pytest.mark.integration
 def test_a_cache_from_a_diverged_history_is_not_used(
     open_storage: Callable[..., Any], disk_directory: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -146,6 +151,7 @@ def test_a_cache_from_a_diverged_history_is_not_used(
     assert "was rolled back" in caplog.text
 
 
+@pytest.mark.integration
 def test_only_one_storage_uses_the_file_at_a_time(
     open_storage: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -159,6 +165,7 @@ def test_only_one_storage_uses_the_file_at_a_time(
     assert loads(open_storage()) == loads(open_storage(cache_path=None))
 
 
+@pytest.mark.integration
 def test_an_unwritable_directory_disables_the_persistent_cache(
     open_storage: Callable[..., Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -410,6 +417,7 @@ for generation in range(1, 1_000_000):
 """
 
 
+@pytest.mark.integration
 def test_a_killed_process_leaves_a_complete_save_or_nothing(path: Path) -> None:
     for round_ in range(4):
         process = subprocess.Popen([sys.executable, "-c", KILLED, str(path)], stdout=subprocess.PIPE)

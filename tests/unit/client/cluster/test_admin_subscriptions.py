@@ -22,6 +22,8 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.commits import commit_new
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:

@@ -3,10 +3,13 @@
 import threading
 from contextlib import closing
 
+import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.streams.direct import DirectStreamPool
 
 from tests.support.in_process import Nodes
+
+pytestmark = pytest.mark.integration
 
 
 def test_close_waits_for_its_threads(tmp_path, monkeypatch):

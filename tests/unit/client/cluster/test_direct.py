@@ -384,6 +384,7 @@ def test_stream_to_a_stopped_node(world: tuple[Node, Replica, DirectStreamPool])
     assert load(made, replica) is None
 
 
+@pytest.mark.integration
 def test_forked_child_has_its_own_streams(world: tuple[Node, Replica, DirectStreamPool]) -> None:
     node, replica, made = world
     child = os.fork()

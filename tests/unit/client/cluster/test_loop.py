@@ -47,6 +47,7 @@ def test_loop_thread_cannot_wait_for_itself() -> None:
         loop.run_in_loop(loop.Waiter)
 
 
+@pytest.mark.integration
 def test_threads_exit_with_the_last_storage_and_start_with_the_next(cluster: FakeCluster) -> None:
     done = subprocess.run(
         [sys.executable, "-c", THREADS, cluster.addresses], capture_output=True, text=True, timeout=100
@@ -54,6 +55,7 @@ def test_threads_exit_with_the_last_storage_and_start_with_the_next(cluster: Fak
     assert (done.returncode, done.stdout) == (0, 3 * "the storage is closed True\n"), done.stderr
 
 
+@pytest.mark.integration
 def test_an_embedded_database_commits_in_the_calling_thread_after_a_cluster_was_opened(
     cluster: FakeCluster, open_storage, db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

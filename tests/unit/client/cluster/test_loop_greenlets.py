@@ -9,6 +9,8 @@ import pytest
 
 from tests.unit.conftest import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 #: Several greenlets commit while another one keeps counting.
 GEVENT = """
 from gevent import monkey

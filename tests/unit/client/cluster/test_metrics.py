@@ -17,6 +17,7 @@ from raftstorage.client.cluster import metrics as metrics_module
 from raftstorage.client.cluster.metrics import ConnectionStats, Metrics
 
 
+@pytest.mark.integration
 def test_unnamed_storages_are_labelled_with_their_addresses(tmp_path: Path) -> None:
     registry = CollectorRegistry()
     addresses = [f"embedded:{tmp_path / name}" for name in ("one", "two")]
@@ -87,6 +88,7 @@ def test_only_the_storages_that_were_closed_last_keep_their_series(monkeypatch: 
     )
 
 
+@pytest.mark.integration
 def test_cache_statistics_are_published_without_the_collector(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +124,7 @@ sys.stdout.buffer.write(generate_latest(registry))
 """
 
 
+@pytest.mark.integration
 def test_multiprocess_mode_aggregates_processes(tmp_path: Path) -> None:
     """In this mode, used with gunicorn and uWSGI, prometheus_client does not call our collector."""
 

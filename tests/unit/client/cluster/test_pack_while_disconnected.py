@@ -20,6 +20,8 @@ from ZODB.utils import p64, u64, z64
 from tests.support.gated_cluster import start_gated_nodes
 from tests.support.in_process import SECONDS
 
+pytestmark = pytest.mark.integration
+
 _names = (f"db{number}" for number in itertools.count())
 
 

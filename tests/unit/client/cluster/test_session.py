@@ -215,6 +215,7 @@ def test_the_handshake_timeout_grows_for_a_slow_node(cluster: Any, monkeypatch: 
         assert storage.is_connected()
 
 
+@pytest.mark.integration
 def test_an_embedded_storage_that_waits_for_an_owner_logs_no_missing_leader(
     tmp_path: Any, open_storage: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

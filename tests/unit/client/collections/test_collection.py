@@ -27,6 +27,8 @@ from ZODB.FileStorage import FileStorage
 from tests.unit.client.collections.library import Author, Book
 from tests.unit.client.collections.random_changes import Library
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db_address(tmp_path: Path) -> str:

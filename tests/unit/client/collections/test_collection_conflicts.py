@@ -25,6 +25,8 @@ from ZODB.POSException import InvalidObjectReference
 from tests.support.commits import commit_connection
 from tests.unit.client.collections.library import Author, Book
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=["memory", "embedded"])
 def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:

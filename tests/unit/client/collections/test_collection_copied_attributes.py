@@ -136,6 +136,7 @@ class Mixed(WithSlot):
         self.number = self.secret = number
 
 
+@pytest.mark.integration
 def test_undo_reindexes_a_member_that_also_has_slots(tmp_path):
     with (
         open_database(f"embedded:{tmp_path}/db") as db,

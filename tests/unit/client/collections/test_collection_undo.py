@@ -17,6 +17,8 @@ from ZODB.tests.hexstorage import HexStorage
 
 from tests.unit.client.collections.library import Author, Book
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=["memory", "embedded"])
 def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Database]:

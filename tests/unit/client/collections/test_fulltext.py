@@ -16,6 +16,8 @@ from raftstorage.client.collections.text.tokenizer import word_weights, words
 
 from tests.unit.client.collections.library import Book
 
+pytestmark = pytest.mark.integration
+
 TEXTS = [
     ("Distributed objects", "How objects live on many machines"),
     ("Object databases", "The distributed kind, among others. Objects!"),

@@ -281,6 +281,7 @@ def test_assigning_a_nested_list_conflicts_with_a_change_of_it(connection, other
         commit_connection(loser)
 
 
+@pytest.mark.integration
 def test_a_replay_conflicts_if_an_undo_has_deleted_its_member(tmp_path):
     with open_database(f"embedded:{tmp_path}") as db, db.connect(transaction.TransactionManager()) as connection:
         things = connection.root.things = Collection(Thing, key="number", indexes=["value", each("tags")])
@@ -296,6 +297,7 @@ def test_a_replay_conflicts_if_an_undo_has_deleted_its_member(tmp_path):
         connection.abort()
 
 
+@pytest.mark.integration
 def test_a_second_replay_stores_a_counter_that_only_the_first_replay_left_out(db_address, monkeypatch):
     def split_leaves(start):
         rival.run(lambda other: other.root.things.update(Thing(number=start + n) for n in range(200)))

@@ -6,6 +6,10 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 MANUAL = Path(__file__).parents[4] / "docs" / "guide"
 
 

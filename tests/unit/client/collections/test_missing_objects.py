@@ -12,6 +12,8 @@ from raftstorage.ops.backups.writer import back_up
 
 from tests.unit.client.collections.library import Book
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(db_address):

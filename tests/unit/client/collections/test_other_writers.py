@@ -29,6 +29,7 @@ def add_things(connection, cls=Thing):
     return things
 
 
+@pytest.mark.integration
 def test_changes_through_zodb_are_reported(tmp_path, caplog):
     with open_database(f"embedded:{tmp_path}") as db:
         db.run(add_things)
@@ -155,6 +156,7 @@ class Stock(Thing):
         return {**ours, "size": theirs["size"] + ours["size"] - old["size"]}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["wrapper", "FileStorage"])
 def test_no_storage_merges_index_state(tmp_path, kind):
     location = str(tmp_path / "db")

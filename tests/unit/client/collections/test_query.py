@@ -26,6 +26,8 @@ from raftstorage.client.collections import (
 
 from tests.unit.client.collections.library import Author, Book
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:

@@ -11,6 +11,8 @@ from raftstorage.client.collections import Collection, above
 
 from tests.unit.client.collections.library import Author, Book
 
+pytestmark = pytest.mark.integration
+
 
 def test_queries_run_in_the_transactions_thread(tmp_path: Any) -> None:
     def fill(connection: Any) -> None:

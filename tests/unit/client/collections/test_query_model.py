@@ -26,6 +26,8 @@ from raftstorage.client.collections.sort_keys import sort_key
 
 from tests.unit.client.collections.library import Author, Book
 
+pytestmark = pytest.mark.integration
+
 DAY = date(2020, 1, 1)
 TAGS = ["python", "db", "old", "new", None, 7]
 WORDS = ["red", "green", "blue", "Grün", "distributed", "objects", "the"]

@@ -16,6 +16,8 @@ from zc.zlibstorage import ZlibStorage
 
 from tests.unit.client.collections.library import Book
 
+pytestmark = pytest.mark.integration
+
 BOOKS = 2 * MAX_READ_AHEAD_RECORDS
 
 

@@ -15,6 +15,8 @@ from raftstorage.ops.backups.writer import back_up
 
 from tests.unit.client.collections.invoices import Thing
 
+pytestmark = pytest.mark.integration
+
 #: A rebuild of `things` has a first transaction, one for the index's stale entries, three batches and a last one.
 FIRST_BATCH, FINISH = 2, 5
 

@@ -83,6 +83,7 @@ def test_range_size_is_estimated_from_internal_nodes(size: int) -> None:
     assert estimate_count(tree, Range((2, 5), (2, 5))) == 0
 
 
+@pytest.mark.integration
 def test_many_leaves_are_loaded_in_one_round_trip(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     with open_database(f"embedded:{tmp_path}/db") as db:
         with db.transaction() as connection:

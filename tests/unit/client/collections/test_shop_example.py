@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 EXAMPLES = Path(__file__).parents[4] / "docs" / "examples"
 TITLE = re.compile(r'action="/sell/(\d+)">\s*(.*), by')
 

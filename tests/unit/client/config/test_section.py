@@ -234,6 +234,7 @@ def embedded(tmp_path: Path) -> Iterator[tuple[Any, Path]]:
         each.close()
 
 
+@pytest.mark.integration
 def test_one_file_opens_a_database_and_a_demo_storage(embedded: tuple[Any, Path]) -> None:
     db, _ = embedded
     assert db.database_name == "main"
@@ -282,6 +283,7 @@ def test_blobstorage_section_is_refused_before_anything_is_created(tmp_path, has
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.integration
 def test_blobstorage_class_is_refused(tmp_path, db_address, open_storage):
     storage = open_storage(db_address)
     with pytest.raises(ValueError, match="Remove the wrapper"):

@@ -12,6 +12,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.config import uri
 
 
+@pytest.mark.integration
 def test_an_embedded_uri_passes_storage_and_database_arguments(tmp_path: Path) -> None:
     factory, arguments = zodburi.resolve_uri(
         f"raftstorage+embedded:///{tmp_path}/one?name=first&wait_timeout=2.5&commit_timeout=5"
@@ -96,6 +97,7 @@ def test_zeo_uri_arguments_are_accepted(caplog: pytest.LogCaptureFixture, nobody
         zodburi.resolve_uri("raftstorage://one:1/?server_sync=perhaps")
 
 
+@pytest.mark.integration
 def test_demostorage_keeps_changes_in_this_process(tmp_path: Path) -> None:
     db_address = f"raftstorage+embedded://{tmp_path}/one"
     for argument, seen in (("?demostorage=1&debug=1", []), ("?demostorage=0", ["x"]), ("", ["x"])):
@@ -113,6 +115,7 @@ def test_an_unknown_argument_is_named() -> None:
         zodburi.resolve_uri("raftstorage://one:1/?colour=red")
 
 
+@pytest.mark.integration
 def test_the_storage_can_be_the_base_of_a_demo_uri(tmp_path: Path) -> None:
     ZODB.DB(ClientStorage(f"embedded:{tmp_path}/one")).close()
     factory, arguments = zodburi.resolve_uri(
@@ -137,6 +140,7 @@ def test_an_unreachable_cluster_raises_client_disconnected(nobody: str) -> None:
     storage.close()
 
 
+@pytest.mark.integration
 def test_open_accepts_options_together_with_a_uri(tmp_path: Path) -> None:
     """`open` accepts the same options with a URI as with addresses. Options in the URI take precedence."""
     uri = f"raftstorage+embedded://{tmp_path}/one?name=site"

@@ -7,6 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 PAGE = Path(__file__).parents[4] / "docs" / "guide" / "migrations.md"
 CAR = "from persistent import Persistent\n\nclass Car(Persistent):\n    price = 1.5\n"
 FILL = """

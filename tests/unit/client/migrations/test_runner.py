@@ -36,6 +36,8 @@ from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ReadConflictError
 
+pytestmark = pytest.mark.integration
+
 MANY = 500
 PRICES = [float(n + 1) for n in range(MANY)]
 DOUBLED = [2 * price for price in PRICES]

@@ -12,6 +12,8 @@ from raftstorage.client import StepFailed, Steps, migrate, step_states
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, between
 
+pytestmark = pytest.mark.integration
+
 MANY = 400
 
 

@@ -12,6 +12,8 @@ from raftstorage.client import Connection, Database, Steps, StepState, migrate
 from raftstorage.client import open as open_database
 from raftstorage.client.migrations import runner
 
+pytestmark = pytest.mark.integration
+
 MANY = 150
 
 

@@ -15,6 +15,8 @@ from persistent.wref import WeakRef
 from raftstorage.client import StepFailed, Steps, migrate, step_states
 from raftstorage.client import open as open_database
 
+pytestmark = pytest.mark.integration
+
 CLASSES = """
 import enum
 from persistent import Persistent

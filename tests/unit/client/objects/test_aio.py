@@ -119,6 +119,7 @@ def test_conflicts_aborts_and_cancellation() -> None:
     in_loop(work, transactions=3)
 
 
+@pytest.mark.integration
 def test_other_threads_load_normally(tmp_path: Path) -> None:
     """Using a connection in an event loop does not affect its later use, or other uses of the same database."""
     with open_database(f"embedded:{tmp_path / 'data'}") as db:

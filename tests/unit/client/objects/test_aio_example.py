@@ -7,6 +7,10 @@ import importlib
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+pytestmark = pytest.mark.integration
+
 EXAMPLES = Path(__file__).parents[4] / "docs" / "examples"
 
 

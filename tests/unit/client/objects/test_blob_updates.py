@@ -13,6 +13,8 @@ from raftstorage.client import Blob, ClientDisconnected, Database, StateLoadErro
 from raftstorage.client import open as open_database
 from zc.zlibstorage import ZlibStorage
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(scope="module")
 def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Database]:

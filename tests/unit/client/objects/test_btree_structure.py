@@ -66,6 +66,7 @@ def move_boundary(db, deleted):
     return created, db.storage.lastTransaction()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("db", ["memory:", "embedded:{}/db"], indirect=True)
 @pytest.mark.parametrize(("deleted", "added"), [([30], 31), (range(0, 30, 2), 1)])
 def test_an_undo_is_refused_only_if_it_would_hide_a_key(db, deleted, added):

@@ -44,6 +44,7 @@ def commit(db: Any, name: str) -> tuple[bytes, bytes]:
     return added._p_oid, added._p_serial
 
 
+@pytest.mark.integration
 def test_each_transaction_is_delivered_once_and_in_order(db: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     begun = datetime.now(UTC)
     feed = db.changes()
@@ -88,6 +89,7 @@ def test_each_transaction_is_delivered_once_and_in_order(db: Any, monkeypatch: p
         db.changes("now")
 
 
+@pytest.mark.integration
 def test_deleted_objects_are_reported(db: Any) -> None:
     """No record marks the deletion, and the object can be loaded until the next pack."""
     a, b = commit(db, "a"), commit(db, "b")
@@ -120,6 +122,7 @@ def test_deleted_objects_are_reported(db: Any) -> None:
         assert set(deleted.oids) == {a[0], part._p_oid, b[0]}
 
 
+@pytest.mark.integration
 def test_deletions_that_have_a_record_are_reported(tmp_path: Path) -> None:
     """Covers an object whose creation is undone, and an object that an external garbage collector removes."""
     with open_database(f"embedded:{tmp_path / 'data'}") as db:
@@ -174,6 +177,7 @@ def test_added_and_deleted_follow_reachability_from_the_root(seed: int) -> None:
             assert (set(change.added), set(change.deleted)) == (now - before, before - now)
 
 
+@pytest.mark.integration
 def test_pack_of_unread_transactions_raises_changes_lost(db: Any) -> None:
     a = commit(db, "a")
     for name in "bcd":
@@ -192,6 +196,7 @@ def test_pack_of_unread_transactions_raises_changes_lost(db: Any) -> None:
     assert [each.tid for each in db.changes(lost.value.since, wait=False)] == [e[1]]
 
 
+@pytest.mark.integration
 def test_async_iteration_does_not_block_the_event_loop(db: Any) -> None:
     async def main() -> None:
         feed = db.changes()
@@ -257,6 +262,7 @@ def test_deleted_objects_are_reported_after_an_outage(monkeypatch: pytest.Monkey
         assert [change.deleted for change in found] == [[], [], [], [a[0]], [b[0]]]
 
 
+@pytest.mark.integration
 def test_tid_from_a_lost_timeline_raises_changes_lost(tmp_path: Path) -> None:
     with open_database(f"embedded:{tmp_path / 'data'}") as db:
         _, tid = commit(db, "a")
@@ -280,6 +286,7 @@ def test_interrupted_feed_resumes_without_a_gap(monkeypatch: pytest.MonkeyPatch)
         assert [change.tid for change in feed] == tids
 
 
+@pytest.mark.integration
 def test_concurrent_pack_is_not_reported_as_a_deletion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     apply_transaction = change_feed.ReachabilityGraph.apply_transaction
 

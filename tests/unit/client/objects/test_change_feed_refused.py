@@ -9,6 +9,8 @@ from raftstorage.client.objects import change_feed
 
 from tests.unit.node.databases import Hosting, start_nodes
 
+pytestmark = pytest.mark.integration
+
 
 def test_feed_raises_after_its_database_is_dropped_or_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(change_feed, "POLL_INTERVAL_SECONDS", 0.02)

@@ -135,6 +135,7 @@ def test_a_tree_whose_only_leaf_lost_its_state_is_refused():
             connection.root.tree = tree
 
 
+@pytest.mark.integration
 def test_pure_python_btrees_merge_unless_the_application_calls_read_current():
     script = """
 import raftstorage.client

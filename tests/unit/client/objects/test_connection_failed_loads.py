@@ -25,6 +25,8 @@ from transaction.interfaces import DoomedTransaction, TransientError
 
 from tests.unit.client.objects.sample_classes import Car
 
+pytestmark = pytest.mark.integration
+
 ACCOUNTS, KEYS = 6, 90
 
 

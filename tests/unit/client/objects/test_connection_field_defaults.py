@@ -59,6 +59,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.integration
 def test_old_objects_get_the_new_field(directory: Path) -> None:
     with opened(directory) as db, db.transaction() as connection:
         herbie = connection.root["herbie"]
@@ -67,6 +68,7 @@ def test_old_objects_get_the_new_field(directory: Path) -> None:
         assert not herbie._p_changed, "reading a default must not mark the object as changed"
 
 
+@pytest.mark.integration
 def test_change_to_the_default_value_is_stored(directory: Path) -> None:
     with opened(directory) as db:
         with db.transaction() as connection:
@@ -78,6 +80,7 @@ def test_change_to_the_default_value_is_stored(directory: Path) -> None:
         assert connection.root["other"].tags == []
 
 
+@pytest.mark.integration
 def test_aborted_change_to_the_default_value_is_discarded(directory: Path) -> None:
     with opened(directory) as db, db.transaction() as connection:
         connection.root["herbie"].tags.append("beetle")
@@ -272,6 +275,7 @@ def test_a_step_that_marks_an_object_stores_its_varying_default(is_for_each):
             assert connection.root.account.token == token
 
 
+@pytest.mark.integration
 def test_pure_python_refuses_a_default_whose_changes_it_would_lose():
     script = """
 import dataclasses, persistent.list, raftstorage.client

@@ -225,6 +225,7 @@ def test_state_nested_a_million_levels_deep(db: Any) -> None:
     connection.transaction_manager.commit()
 
 
+@pytest.mark.integration
 def test_a_state_that_is_too_large(db_address: str) -> None:
     with open_database(db_address, max_record_bytes=100_000) as db:
         connection = db.connect(transaction.TransactionManager())
@@ -372,6 +373,7 @@ def test_naive_pack_time_does_not_pack_more_than_intended(db: Any, monkeypatch: 
         time.tzset()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("open_it", [open_database, ZODB.DB])
 @pytest.mark.parametrize("when", ["loadBefore", "tpc_begin"])
 def test_another_process_creates_the_root(
@@ -411,6 +413,7 @@ def test_two_processes_open_a_new_database_concurrently() -> None:
         assert connection.root["first"]
 
 
+@pytest.mark.integration
 def test_many_threads(db_address: str) -> None:
     with open_database(db_address, pool_size=2) as db:
         with db.transaction() as connection:
@@ -434,6 +437,7 @@ def test_many_threads(db_address: str) -> None:
             assert connection.root["counter"].count == 40
 
 
+@pytest.mark.integration
 def test_two_databases_cannot_share_one_cluster(db_address: str) -> None:
     databases: dict[str, Any] = {}
     with open_database(db_address, database_name="one", databases=databases):

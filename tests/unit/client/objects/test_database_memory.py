@@ -107,6 +107,7 @@ def test_asyncio_and_its_feed() -> None:
     assert asyncio.run(work()) == ["a car", "its name"]
 
 
+@pytest.mark.integration
 def test_a_copy_of_another_database(db_address: str, tmp_path: Path) -> None:
     with open_database(db_address, blob_dir=tmp_path / "blobs") as db, db.transaction("a car") as connection:
         connection.root["car"], connection.root["picture"] = Car("one"), Blob(b"data")
@@ -148,6 +149,7 @@ def test_zodb_db_works_on_memory_storage() -> None:
     db.close()
 
 
+@pytest.mark.integration
 def test_use_in_a_forked_child_raises() -> None:
     with open_database("memory:") as db:
         with db.transaction() as connection:

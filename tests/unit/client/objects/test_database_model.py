@@ -9,6 +9,8 @@ from raftstorage.client import open as open_database
 
 from tests.unit.client.objects.model import Cells
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("kind", ["embedded", "memory"])
 def test_database_matches_the_model(kind: str, db_address: str) -> None:

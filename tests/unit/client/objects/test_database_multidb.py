@@ -17,6 +17,8 @@ from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 from ZODB.FileStorage import FileStorage
 
+pytestmark = pytest.mark.integration
+
 
 def ours(db_address: str, **names: Any) -> Any:
     return open_database(db_address, **names)

@@ -19,6 +19,8 @@ from ZODB.POSException import UndoError, Unsupported
 from tests.unit.client.objects.sample_classes import Car, Counter
 from tests.unit.client.objects.storages import relstorage
 
+pytestmark = pytest.mark.integration
+
 
 def compressed(directory: Path) -> Any:
     return ZlibStorage(ClientStorage(f"embedded:{directory}"))

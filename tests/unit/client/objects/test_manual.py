@@ -15,6 +15,8 @@ import pytest
 import raftstorage.client
 from persistent.mapping import PersistentMapping
 
+pytestmark = pytest.mark.integration
+
 MANUAL = Path(__file__).parents[4] / "docs" / "guide" / "objects.md"
 #: File names for the examples in docs/guide/testing.md, in order.
 TESTS = ("library.py", "test_library.py", "test_flask.py", "test_fastapi.py", "conftest.py")

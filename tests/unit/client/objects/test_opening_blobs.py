@@ -11,6 +11,8 @@ from raftstorage.client import open as open_database
 
 from tests.unit.node.databases import start_nodes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def directories(tmp_path, monkeypatch):

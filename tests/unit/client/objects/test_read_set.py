@@ -12,6 +12,8 @@ from BTrees.OOBTree import OOBTree, OOTreeSet
 from raftstorage.client import ConflictError, Connection, Database, ReadConflictError
 from raftstorage.client import open as open_database
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=["embedded", "of ZODB's"])
 def db(db_address: str, request: pytest.FixtureRequest) -> Iterator[Database]:

@@ -42,6 +42,7 @@ def looks_good(db: Database) -> None:
         assert connection.root["index"]["may"] is may
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("gone", ["changed", "deleted", "packed away"])
 @pytest.mark.parametrize("path", ["reports.may", "reports"])
 def test_revert_restores_one_folder(db_address: str, tmp_path: Path, gone: str, path: str) -> None:
@@ -68,6 +69,7 @@ def test_revert_restores_one_folder(db_address: str, tmp_path: Path, gone: str, 
             assert (may["text"], may["part"]["n"], may["file"].open().read()) == ("good", 1, b"good")
 
 
+@pytest.mark.integration
 def test_path_that_did_not_exist_is_reported(db_address: str, tmp_path: Path) -> None:
     then = (tmp_path / "then").read_text()
     done = CliRunner().invoke(app, ["revert", "reports.june", "--at", then, "--addresses", db_address])

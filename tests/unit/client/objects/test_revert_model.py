@@ -13,6 +13,8 @@ from raftstorage.client.collections import Collection
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 SITE = 0
 
 

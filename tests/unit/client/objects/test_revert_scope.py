@@ -19,6 +19,8 @@ from raftstorage.ops.cli import app
 from raftstorage.proto.tids import format_tid_time
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 
 class Item(Persistent):
     def __init__(self, **attributes):

@@ -34,6 +34,8 @@ from ZODB.POSException import InvalidObjectReference
 
 from tests.unit.client.objects.sample_classes import Car
 
+pytestmark = pytest.mark.integration
+
 
 class Order(Persistent):
     def __init__(self) -> None:

@@ -7,9 +7,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import ZODB
 from raftstorage.client import ClientStorage
 from ZODB.broken import Broken
+
+pytestmark = pytest.mark.integration
 
 MANUAL = Path(__file__).parents[4] / "docs" / "guide" / "objects.md"
 #: Modules that the test makes unavailable: everything that `raftstorage[zodb]` installs, and BTrees.

@@ -31,6 +31,7 @@ def find_difference(directory, seed, location="memory:"):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("kind", "programs"), [("memory", 6), ("embedded", 1)])
 def test_random_programs_match_zodb(kind, programs, seed, tmp_path, request):
     for each in range(seed, seed + programs * (20 if request.config.option.thorough else 1)):

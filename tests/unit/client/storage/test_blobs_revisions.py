@@ -14,6 +14,8 @@ from ZODB import POSException
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(db_address: str, tmp_path: Path) -> Iterator[ZODB.DB]:

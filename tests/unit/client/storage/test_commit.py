@@ -10,6 +10,8 @@ from raftstorage.client import MemoryStorage
 from raftstorage.client import open as open_database
 from ZODB.POSException import ConflictError, StorageTransactionError
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_two_connections_in_one_transaction_fail_and_release_the_lock(request, in_memory):

@@ -17,6 +17,8 @@ from ZEO.StorageServer import StorageServer
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 
+pytestmark = pytest.mark.integration
+
 OTHERS = {
     "file": (lambda path: FileStorage(str(path)), True),
     "wrapped": (lambda path: ZlibStorage(ClientStorage(f"embedded:{path}")), True),

@@ -14,6 +14,8 @@ from ZODB.utils import p64, z64
 from tests.support.commits import commit
 from tests.unit.conftest import FakeCluster, Node
 
+pytestmark = pytest.mark.integration
+
 OID = p64(1)
 
 

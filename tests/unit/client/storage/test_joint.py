@@ -47,6 +47,8 @@ from ZODB.serialize import referencesf
 from tests.support.in_process import Nodes
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 _numbers = itertools.count()
 
 

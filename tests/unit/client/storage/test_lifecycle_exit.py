@@ -11,6 +11,8 @@ from raftstorage.client import ClientStorage
 
 from tests.unit.conftest import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 OPEN = """
 import atexit, os, signal, sys, ZODB
 from raftstorage.client import ClientStorage

@@ -11,6 +11,8 @@ import pytest
 
 from tests.unit.conftest import FakeCluster
 
+pytestmark = pytest.mark.integration
+
 #: Another part of the application has already used gRPC, and has an open channel.
 ALSO = """
 import grpc, sys

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 #: Only every STEP-th line is tested. The random seed decides which ones.
 STEP = 29
 #: A program that prints the number of lines a commit executes. A trace function simulates the signal handler: it

@@ -21,6 +21,8 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from zc.zlibstorage import ZlibStorage
 
+pytestmark = pytest.mark.integration
+
 Open = Callable[..., ZODB.DB]
 
 

@@ -11,6 +11,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.MappingStorage import MappingStorage
 from ZODB.utils import p64, u64, z64
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def storage(db_address: str) -> Iterator[ClientStorage]:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from unittest import mock
 
+import pytest
 from raftstorage.client.storage.oids import OidAllocator
 from raftstorage.proto import OID_SKIP_LEVEL
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_rollback_to_before_a_skip_takes_two_requests(embedded):

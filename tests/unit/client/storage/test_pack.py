@@ -301,6 +301,7 @@ def test_an_empty_storage_has_no_record(cluster: FakeCluster, storage: ClientSto
         storage.record_iternext()
 
 
+@pytest.mark.integration
 def test_read_only_client_warns_that_it_cannot_protect_referenced_objects(
     embedded, db_address, open_storage, caplog
 ):

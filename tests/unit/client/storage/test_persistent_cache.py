@@ -41,6 +41,7 @@ if ending == "SIGTERM":
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("ending", "status"), [("SIGTERM", -signal.SIGTERM), ("exit", 0)])
 def test_cache_of_a_reader_is_saved_without_close(cluster, tmp_path, ending, status):
     pages = [PersistentMapping() for _ in range(20)]

@@ -517,6 +517,7 @@ def test_siblings_that_the_cache_rejects_stop_being_fetched(filled, open_db, mon
     assert 0 < len(fetched) < 2 * VALUES
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("cache_size", "expected"), [(64 << 20, range(300, 301)), (1 << 20, range(50, 110))])
 def test_prefetch_fetches_all_that_fits_and_skips_unsaved_objects(
     tmp_path: Path, wait_for: Callable[..., Any], cache_size: int, expected: range

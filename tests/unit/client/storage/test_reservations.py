@@ -29,6 +29,8 @@ from ZODB.tests.hexstorage import HexStorage
 
 from tests.unit.node.databases import start_nodes
 
+pytestmark = pytest.mark.integration
+
 APIS = {
     "zodb": ZODB.DB,
     "zlib": lambda storage, **options: ZODB.DB(ZlibStorage(storage), **options),

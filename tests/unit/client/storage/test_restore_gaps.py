@@ -23,6 +23,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError, StorageError
 from ZODB.utils import p64
 
+pytestmark = pytest.mark.integration
+
 
 def source(statuses, first=1, failing_at=0):
     """Return a mock storage with a transaction for each status. Each transaction changes the root."""

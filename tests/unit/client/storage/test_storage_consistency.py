@@ -45,6 +45,7 @@ def test_open_defaults_to_latest(
         client.open(db_address, **options)
 
 
+@pytest.mark.integration
 def test_existing_storage_keeps_its_consistency(tmp_path: Path) -> None:
     with client.open(ClientStorage(f"embedded:{tmp_path}/here", consistency="snapshot")) as db:
         assert db.storage._consistency == "snapshot"

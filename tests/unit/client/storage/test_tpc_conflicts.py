@@ -123,6 +123,7 @@ def _missing(_node: object, request: pb.LoadSerial) -> pb.Event:
     return pb.Event(failure=pb.Failure(reason=pb.NO_SUCH_OBJECT, oid=request.oid))
 
 
+@pytest.mark.integration
 def test_small_changes_conflict_with_large_committed_records(db_address: str) -> None:
     """Uses a real node. The records do not all fit into one response, and the last one is too large to be
     included.
@@ -139,6 +140,7 @@ def test_small_changes_conflict_with_large_committed_records(db_address: str) ->
     other.close()
 
 
+@pytest.mark.integration
 def test_lock_timeout_names_the_object(db_address: str, open_storage: Callable[..., ClientStorage]) -> None:
     """As with other ZODB storages, the error is a conflict, so the transaction is retried."""
     first, second = open_storage(db_address), open_storage(db_address)
@@ -155,6 +157,7 @@ def test_lock_timeout_names_the_object(db_address: str, open_storage: Callable[.
     assert value(first, oid) == 1
 
 
+@pytest.mark.integration
 def test_root_conflicts_if_the_cluster_does_not_have_its_base_revision(
     db_address: str, open_storage: Callable[..., ClientStorage]
 ) -> None:

@@ -11,6 +11,8 @@ from raftstorage.client import ClientStorage
 from transaction import TransactionManager
 from ZODB.POSException import ConflictError
 
+pytestmark = pytest.mark.integration
+
 
 def test_emptying_the_root_conflicts_with_a_concurrent_change(
     db_address: str, open_storage: Callable[..., ClientStorage]

@@ -16,6 +16,8 @@ from ZODB.utils import p64, u64, z64
 from tests.support.commits import commit, commit_with
 from tests.unit.client.storage.helpers import counter
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def storage(db_address: str) -> Iterator[ClientStorage]:

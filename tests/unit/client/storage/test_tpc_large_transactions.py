@@ -44,6 +44,7 @@ def counted(value: int) -> bytes:
     return bytes(zodb_pickle(counter))
 
 
+@pytest.mark.integration
 def test_large_transaction_behaves_like_any_other(
     storage_of: Callable[[str], ClientStorage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,6 +95,7 @@ def test_large_transaction_behaves_like_any_other(
         commit(storage, {p64(2): (z64, b"x" * 20_000)})
 
 
+@pytest.mark.integration
 def test_a_blob_among_many_objects(
     db_address: str, tmp_path: Path, open_storage: Callable[..., ClientStorage]
 ) -> None:

@@ -17,6 +17,8 @@ from ZODB.utils import p64, z64
 
 from tests.support.commits import commit
 
+pytestmark = pytest.mark.integration
+
 MAX_LENGTH = 65_535
 
 

@@ -13,6 +13,8 @@ from ZODB.POSException import ReadConflictError
 
 from tests.unit.client.collections.library import Book
 
+pytestmark = pytest.mark.integration
+
 
 def test_read_current_fails_for_a_conflict_that_an_earlier_vote_resolved(db_address: str) -> None:
     with open_database(db_address) as db:

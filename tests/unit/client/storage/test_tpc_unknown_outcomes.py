@@ -111,6 +111,7 @@ def test_object_database_can_query_the_outcome(cluster: Any, impatient: ClientSt
     assert len(cluster.records[OID]) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("later_commits", [1, 30])
 @pytest.mark.parametrize("was_committed", [False, True])
 def test_a_late_query_never_reports_a_commit_as_failed(

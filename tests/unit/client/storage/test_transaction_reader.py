@@ -78,6 +78,7 @@ def test_no_record_is_duplicated_if_some_nodes_do_not_support_pieces() -> None:
     assert [record for page in pages for each in page.transactions for record in each.records] == nodes.records
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("pages_read", [0, 1])
 @pytest.mark.parametrize("is_large", [False, True])
 def test_only_a_pack_past_its_end_stops_an_iterator(tmp_path, monkeypatch, pages_read, is_large):

@@ -31,7 +31,10 @@ from ZODB.POSException import ConflictError, StorageTransactionError
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import start_nodes
 
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
+]
 
 STATES = ("implicit", "begun", "savepoint", "waiting", "voted")
 COMMITS = type(None)

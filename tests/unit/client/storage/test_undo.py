@@ -26,6 +26,8 @@ from zope.interface.verify import verifyObject
 from tests.support.commits import commit
 from tests.unit.client.storage.helpers import counter, undo
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def storage(db_address: str) -> Iterator[ClientStorage]:

@@ -22,6 +22,8 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS
 
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 NEVER = 1000.0
 
 

@@ -30,6 +30,7 @@ def _forget_warnings():
     stack._warn_once.cache_clear()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("setstate", [traced, replaced, functools.partialmethod(SETSTATE)])
 def test_failed_load_vetoes_the_commit_if_setstate_is_patched(embedded, monkeypatch, setstate):
     def fail(*arguments):

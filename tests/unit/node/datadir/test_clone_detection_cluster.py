@@ -17,6 +17,8 @@ from raftstorage.ops.local import free_ports
 
 from tests.support.polling import until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("number", [1, 3], ids=["dialing node", "dialed node"])
 def test_a_copy_of_a_running_node_exits_and_changes_nothing(tmp_path: Path, number: int) -> None:

@@ -106,6 +106,7 @@ def transactions(path: Path) -> list[int]:
         storage.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("membership", "applied", "promotion"),
     [
@@ -149,6 +150,7 @@ def test_all_of_the_nodes_data_is_recovered(
     assert kept["instance"] != INSTANCE, "the recovered directory must get a new directory id"
 
 
+@pytest.mark.integration
 def test_initial_members_without_a_membership_entry_do_not_come_back(tmp_path: Path) -> None:
     """The cluster predates timeline ids, so its cluster id stands in for the timeline id."""
     path = stopped(tmp_path / "n", log_of(None, 4), 2)
@@ -160,6 +162,7 @@ def test_initial_members_without_a_membership_entry_do_not_come_back(tmp_path: P
     assert transactions(path) == [1, 2, 3, 4]
 
 
+@pytest.mark.integration
 def test_a_half_installed_snapshot_is_recovered(tmp_path: Path) -> None:
     path = stopped(tmp_path / "n", log_of(VOTERS, 3), 3)
     engine = RocksEngine(path / database_name(7, 2))
@@ -198,6 +201,7 @@ def test_recovery_is_atomic_across_a_crash(tmp_path: Path) -> None:
     assert (seen[-1].ids, seen[-1].history) == ({1}, name)
 
 
+@pytest.mark.integration
 def test_a_crash_after_the_log_write_leaves_the_node_recovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,6 +303,7 @@ def test_files_recovered_by_root_belong_to_the_directory_owner(tmp_path: Path) -
     assert (wrong / "roots").stat().st_uid == 0
 
 
+@pytest.mark.integration
 def test_a_malformed_command_does_not_hide_the_commits_around_it(tmp_path: Path) -> None:
     path = stopped(tmp_path / "node", [*log_of(VOTERS, 3), Entry(2, 4, EntryKind.COMMAND, b"\xff"), commit(5)])
     with open_for_recovery(path) as recovery:

@@ -11,6 +11,8 @@ from raftstorage.client.cluster.calls.admin import list_subscriptions
 
 from tests.support.commands import run_command
 
+pytestmark = pytest.mark.integration
+
 
 def run(*words: str) -> str:
     done = run_command(*words, cwd=Path.cwd(), timeout=100)

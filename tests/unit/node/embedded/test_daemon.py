@@ -32,6 +32,8 @@ from raftstorage.node.embedded.spawn import spawn_daemon
 from tests.unit.node.embedded.helpers import directory
 from tests.unit.node.embedded.other_process import Count, sharing
 
+pytestmark = pytest.mark.integration
+
 Wait = Callable[..., Any]
 
 

@@ -50,6 +50,8 @@ from ZODB.utils import z64
 from tests.support.commits import commit_new
 from tests.unit.node.embedded.helpers import directory, locked
 
+pytestmark = pytest.mark.integration
+
 # ---- lifecycle -------------------------------------------------------------------------------------------------
 
 

@@ -14,6 +14,8 @@ from ZODB.utils import z64
 
 from tests.support.commits import commit_new
 
+pytestmark = pytest.mark.integration
+
 MIB = 1 << 20
 DISK = 100 * MIB
 

@@ -8,11 +8,14 @@ import sys
 import textwrap
 from typing import Any
 
+import pytest
 import ZODB
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, EmbeddedError
 
 from tests.support.commits import commit_new
 from tests.unit.node.embedded.helpers import directory
+
+pytestmark = pytest.mark.integration
 
 
 def run(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -19,6 +19,8 @@ from tests.e2e.shared_directory import owner
 from tests.unit.node.embedded.helpers import directory, locked
 from tests.unit.node.embedded.other_process import sharing
 
+pytestmark = pytest.mark.integration
+
 Wait = Callable[..., Any]
 #: Makes a process leave the directory to a daemon.
 FORCE_DAEMON = "import sys; sys.modules['uwsgi'] = sys"

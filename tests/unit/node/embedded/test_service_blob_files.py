@@ -26,6 +26,8 @@ from raftstorage.node.engine.types import EngineError
 from tests.support.commits import commit_blob
 from tests.unit.node.embedded.helpers import directory
 
+pytestmark = pytest.mark.integration
+
 DATA = os.urandom(1 << 20) + b"and a bit"
 
 

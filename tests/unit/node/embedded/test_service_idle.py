@@ -22,6 +22,8 @@ from tests.support.commits import commit_new
 from tests.unit.node.embedded.helpers import directory
 from tests.unit.node.embedded.other_process import sharing
 
+pytestmark = pytest.mark.integration
+
 #: The equivalent of `quick` for another process.
 IDLE_IMMEDIATELY = "from raftstorage.node.embedded import service; service.IDLE_AFTER_SECONDS = 0.0"
 

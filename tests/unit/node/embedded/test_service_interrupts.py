@@ -23,6 +23,8 @@ from raftstorage.node.transactions.pending import LockRequest
 
 from tests.unit.node.embedded.other_process import sharing
 
+pytestmark = pytest.mark.integration
+
 COMMITS = 60
 #: Another thread raises an exception in the committing thread at a random moment of each commit. The interpreter
 #: delivers it after a call, like an exception from a signal handler. Prints the number of commits that took effect

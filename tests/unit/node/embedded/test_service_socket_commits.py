@@ -28,6 +28,8 @@ from ZODB.POSException import ConflictError
 from tests.support.commits import commit_new
 from tests.unit.node.embedded.helpers import directory
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def host(db_address: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[ClientStorage]:

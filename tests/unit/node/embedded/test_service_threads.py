@@ -22,6 +22,8 @@ from ZODB.POSException import ConflictError, POSKeyError, ReadConflictError
 from tests.support.commits import commit, commit_new
 from tests.unit.node.embedded.helpers import locked
 
+pytestmark = pytest.mark.integration
+
 ACCOUNTS = 12
 
 

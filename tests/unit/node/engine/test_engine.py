@@ -227,6 +227,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.integration
 def test_a_crash_keeps_data_and_applied_index_together(tmp_path: Path) -> None:
     applied = 0
     for _ in range(3):
@@ -250,6 +251,7 @@ LOG = [
 ]
 
 
+@pytest.mark.integration
 def test_replicas_are_byte_identical(tmp_path: Path) -> None:
     memory, rocks = MemoryEngine(), RocksEngine(tmp_path / "db")
     assert feed(memory, *LOG) == feed(rocks, *LOG)

@@ -242,6 +242,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.integration
 def test_a_log_replayed_after_a_crash_ends_in_the_same_state(tmp_path: Path) -> None:
     """Without a flush, a crash loses a suffix of complete entries, and replaying the log restores them."""
     done = subprocess.run(

@@ -262,6 +262,7 @@ for index, command in enumerate(crash_log(), 1):
 """
 
 
+@pytest.mark.integration
 def test_crash_during_a_concurrent_flush_loses_no_durable_data(tmp_path: Path) -> None:
     log = crash_log()
     model = MemoryEngine()
@@ -330,6 +331,7 @@ while flush.is_alive() and not store._flush_lock.locked():  # on a busy host the
 """
 
 
+@pytest.mark.integration
 def test_forked_child_does_not_wait_for_the_parents_threads(tmp_path: Path) -> None:
     store = RocksStore(tmp_path / "db")
     assert store in rocksdb._stores
@@ -339,6 +341,7 @@ def test_forked_child_does_not_wait_for_the_parents_threads(tmp_path: Path) -> N
     store.close()
 
 
+@pytest.mark.integration
 def test_process_can_exit_while_another_thread_flushes(tmp_path: Path) -> None:
     """This happens when a script exits without closing its `embedded:` database."""
     done = subprocess.run(

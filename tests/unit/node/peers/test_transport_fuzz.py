@@ -40,6 +40,8 @@ from tests.unit.node.peers.fuzzed_peers import Fuzzed
 from tests.unit.node.raft.memory_log import MemoryLog
 from tests.unit.node.raft.raft_cluster import Timeouts
 
+pytestmark = pytest.mark.integration
+
 # ---- the core -----------------------------------------------------------------------------------------------
 
 small = st.integers(0, 9)

@@ -9,6 +9,8 @@ import sys
 import pytest
 from raftstorage.node.process.output import MAX_QUEUED_LINES
 
+pytestmark = pytest.mark.integration
+
 LINES = 3 * MAX_QUEUED_LINES
 PROGRAM = """
 import logging, sys, threading, warnings

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 END = """
 from pathlib import Path
 from raftstorage.node.engine.types import EngineError, EngineWriteError

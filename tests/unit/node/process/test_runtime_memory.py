@@ -32,6 +32,7 @@ asyncio.run(asyncio.wait_for(main(), 20))
 """
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(
     runtime.load_malloc_trim() is None, reason="only glibc can release free memory between used blocks"
 )

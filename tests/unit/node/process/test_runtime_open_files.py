@@ -32,6 +32,7 @@ print(json.dumps([*resource.getrlimit(resource.RLIMIT_NOFILE), runtime.connectio
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("soft", "hard", "raised", "connections"),
     [
@@ -82,6 +83,7 @@ def fatal(error: BaseException) -> NoReturn:
     raise AssertionError("the node had a fatal error") from error
 
 
+@pytest.mark.integration
 def test_the_connection_limit_leaves_descriptors_for_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

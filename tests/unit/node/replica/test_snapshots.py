@@ -91,6 +91,7 @@ def frequent_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftstorage.node.replica.retention.MIN_RETENTION_SECONDS", 1.0)
 
 
+@pytest.mark.integration
 def test_the_snapshot_is_fetched_from_the_leaders_current_address(tmp_path: Path) -> None:
     """The learner's log only has the leader's old address."""
 
@@ -105,6 +106,7 @@ def test_the_snapshot_is_fetched_from_the_leaders_current_address(tmp_path: Path
     run(work())
 
 
+@pytest.mark.integration
 def test_a_node_without_disk_space_reports_it_and_retries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         pair = await left_behind(tmp_path)

@@ -37,6 +37,7 @@ def test_options_that_need_tls(tmp_path: Path) -> None:
             NodeOptions(0, tmp_path, listen="127.0.0.1:1", alone=True, **more)
 
 
+@pytest.mark.integration
 def test_a_node_without_its_tls_files_does_not_start(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,6 +78,7 @@ def test_a_tls_node_without_cryptography_says_what_to_install(tmp_path, monkeypa
         RevocationList(tmp_path / "ca.crl")
 
 
+@pytest.mark.integration
 def test_importing_the_node_does_not_import_cryptography():
     code = "import sys, raftstorage.node.node; assert 'cryptography' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -25,6 +25,8 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.support import fuzzing as fuzz
 from tests.support.fuzzing import SESSION, Problems, Witness, exchange, explore, hello_batch, responses
 
+pytestmark = pytest.mark.integration
+
 ADMIN = "/raftstorage.v1.Admin/"
 #: The kind of event that each request gets when it succeeds.
 KINDS = {

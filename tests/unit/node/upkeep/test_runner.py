@@ -8,6 +8,8 @@ from raftstorage.node.upkeep import runner as module
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 
+pytestmark = pytest.mark.integration
+
 REPORTS = "from raftstorage.ops.supervision import *; import os, signal, sys; "
 
 

@@ -80,6 +80,7 @@ def test_a_year_with_leader_changes_and_an_outage(seed):
     assert hours[0] == hours[len(hours) * 9 // 10] == 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("days", [40, pytest.param(365, marks=pytest.mark.thorough)])
 def test_scheduled_packs_and_prunes_keep_what_retention_promises(tmp_path, monkeypatch, days):
     """The schedule drives a real database and backup, with one commit each day until the end of 2025."""

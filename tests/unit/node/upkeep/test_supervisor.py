@@ -35,6 +35,8 @@ from tests.support.certificates import Authority
 from tests.unit.node.databases import Hosting, start_nodes, write
 from tests.unit.node.upkeep.helpers import upkeep
 
+pytestmark = pytest.mark.integration
+
 #: A mock job. It reports one pass, and then keeps running if it is continuous.
 MOCK_JOB = """
 import os, signal, sys

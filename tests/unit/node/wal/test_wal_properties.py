@@ -348,6 +348,7 @@ def test_a_failed_batch_does_not_reappear_after_a_failed_recovery(seed: int) -> 
     assert observed(Wal.open(LOG, segment_bytes=SEGMENT, files=files.after_power_cut())) == observed(wal)
 
 
+@pytest.mark.integration
 def test_acknowledged_writes_survive_kill_9(tmp_path: Path) -> None:
     program = """
 import sys

@@ -35,6 +35,8 @@ from tests.unit.helm.prometheus import RULES, promtool
 from tests.unit.node.databases import Hosting, start_nodes, write
 from tests.unit.node.upkeep.helpers import upkeep
 
+pytestmark = pytest.mark.integration
+
 #: These alerts depend on the machine that runs the test.
 MACHINE_ALERTS = "RaftStorage(DiskFills|DiskSlow|NodeHeldUp|ClockWrong|ClocksDisagree)"
 CHART = {"helm_release": "db/objects"}

@@ -1,9 +1,12 @@
 """A recovered cluster continues the original's backup only after `backup adopt`."""
 
+import pytest
 from raftstorage.node.datadir.force_new_cluster import open_for_recovery
 
 from tests.support.ledger import run, run_json
 from tests.unit.node.databases import Hosting, start_nodes, write
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_recovered_cluster_changes_nothing_until_it_adopts_the_backup(tmp_path):

@@ -29,6 +29,8 @@ from tests.support.in_process import Nodes
 from tests.support.ledger import Ledgers, read_entries, run, run_json
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
+pytestmark = pytest.mark.integration
+
 KEEP = Retention(days=3, weeks=2)
 
 

@@ -12,6 +12,8 @@ from raftstorage.ops.backups.cluster_restore import DatabasesRefused
 from tests.support.ledger import run, run_json
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def hosting(tmp_path):

@@ -23,6 +23,8 @@ from tests.e2e.released import software
 from tests.support.in_process import Nodes
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
 
+pytestmark = pytest.mark.integration
+
 SECRET = b"a confidential letter"
 
 

@@ -55,6 +55,7 @@ def test_sizes_and_ranges_are_those_of_the_plaintext(store, size, rng):
             assert store.read("file", start, length) == data[start : start + length]
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not shutil.which("age"), reason="age is not installed")
 def test_files_and_keys_are_compatible_with_the_age_tool(tmp_path, key_file, rng):
     subprocess.run(["age-keygen", "-o", tmp_path / "theirs"], check=True, capture_output=True)

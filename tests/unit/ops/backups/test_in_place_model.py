@@ -31,6 +31,8 @@ from ZODB.POSException import POSKeyError
 from tests.support.in_process import Nodes
 from tests.support.ledger import run
 
+pytestmark = pytest.mark.integration
+
 STEPS = 30
 
 

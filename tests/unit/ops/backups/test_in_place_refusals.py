@@ -27,6 +27,8 @@ from raftstorage.proto.tids import Z64
 from tests.support.ledger import run
 from tests.unit.node.databases import read, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(db_address):

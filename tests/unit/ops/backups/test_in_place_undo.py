@@ -13,6 +13,8 @@ from raftstorage.ops.backups.in_place import restore_in_place
 from raftstorage.ops.backups.writer import back_up
 from ZODB.POSException import UndoError
 
+pytestmark = pytest.mark.integration
+
 
 class Item(Persistent):
     def __init__(self, number, value=0):

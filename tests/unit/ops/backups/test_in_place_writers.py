@@ -18,6 +18,8 @@ from ZODB.POSException import ConflictError
 from tests.support.ledger import run
 from tests.unit.node.databases import start_nodes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(params=["cluster", "embedded"])
 def db_address(request, db_address, tmp_path):

@@ -12,6 +12,8 @@ from raftstorage.ops.backups.verify import verify
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(tmp_path):

@@ -14,6 +14,8 @@ from raftstorage.ops.backups.verify import verify
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow
 
+pytestmark = pytest.mark.integration
+
 
 class Job:
     """A database and its backup, after the first run."""

@@ -22,6 +22,8 @@ from raftstorage.ops.backups.restore import LOCK, restore_into
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[Database]:

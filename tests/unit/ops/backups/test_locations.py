@@ -71,6 +71,7 @@ def test_full_disk_and_inaccessible_directory(tmp_path: Path, monkeypatch: pytes
         open_store(str(tmp_path))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
 def test_new_backup_requires_an_empty_location(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     location = f"{tmp_path}/backup" if kind == "directory" else request.getfixturevalue("bucket")

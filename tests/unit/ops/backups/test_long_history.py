@@ -28,6 +28,8 @@ from ZODB.Connection import TransactionMetaData
 from tests.unit.ops.backups.comparison import digest
 from tests.unit.ops.backups.runs import commit_blob, run_cli
 
+pytestmark = pytest.mark.integration
+
 
 class ObservedStore(DirectoryStore):
     """A directory that records the files that are read, and can refuse segments or deletions."""

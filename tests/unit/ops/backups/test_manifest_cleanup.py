@@ -21,6 +21,8 @@ from raftstorage.ops.backups.verify import verify
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
 
+pytestmark = pytest.mark.integration
+
 DAY = 86400
 
 

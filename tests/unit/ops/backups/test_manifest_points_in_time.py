@@ -17,6 +17,8 @@ from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 
 def test_point_in_time_after_the_end_of_the_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     location, source = f"{tmp_path}/backup", f"embedded:{tmp_path}/data"

@@ -11,6 +11,8 @@ from raftstorage.ops.backups.writer import back_up
 
 from tests.unit.node.databases import write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def archive(db_address, tmp_path):

@@ -18,6 +18,8 @@ from raftstorage.ops.backups.restore_targets import select_all, select_one
 from tests.unit.ops.backups.moving_site import MovingSite
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
+pytestmark = pytest.mark.integration
+
 NAMES = "abc"
 #: Each step ends within this many seconds of its start.
 STEP_SECONDS = 600

@@ -13,6 +13,8 @@ from raftstorage.ops.backups.restore_targets import select_all, select_one
 
 from tests.unit.ops.retention_year import HOUR, Site
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_name_is_refused_within_the_clock_error_of_a_rename(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,8 @@ from typer.testing import CliRunner
 
 from tests.unit.ops.backups.object_store import Fault, ObjectStore, Request
 
+pytestmark = pytest.mark.integration
+
 #: Transient faults.
 TRANSIENT_FAULTS = (
     Fault(500, "InternalError"),

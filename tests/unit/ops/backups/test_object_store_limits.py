@@ -208,6 +208,7 @@ def test_size_hint_keeps_an_upload_within_the_part_limit(s3, bucket, monkeypatch
     assert store.stat("segment").size == 13 << 20
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_gets_an_error_instead_of_hanging(bucket):
     store = open_store(bucket)
@@ -226,6 +227,7 @@ def test_forked_child_gets_an_error_instead_of_hanging(bucket):
     assert os.waitpid(pid, 0)[1] == 0
 
 
+@pytest.mark.integration
 def test_sigterm_interrupts_a_request_that_gets_no_response(s3, bucket):
     requested, released = threading.Event(), threading.Event()
 

@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 
 from tests.unit.ops.backups.real_stores import azurite, seaweedfs
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module", params=[seaweedfs, azurite])

@@ -19,6 +19,8 @@ from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.tids import Z64, timestamp_tid
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(tmp_path):

@@ -38,6 +38,8 @@ from ZODB.POSException import UndoError
 from tests.e2e.released import DATA, software, unpack
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
+pytestmark = pytest.mark.integration
+
 HOUR = 3600
 
 

@@ -25,6 +25,8 @@ from raftstorage.proto.tids import format_tid_time
 
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
+pytestmark = pytest.mark.integration
+
 # Each kind of step has its own minute within a slot, so that no commit is close to a retention limit.
 SLOT = 600
 COMMIT_MINUTE, PACK_MINUTE, BACKUP_MINUTE = 1, 4, 7

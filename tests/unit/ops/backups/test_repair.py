@@ -26,6 +26,8 @@ from typer.testing import CliRunner
 from tests.unit.ops.backups.comparison import check, digest
 from tests.unit.ops.backups.runs import commit_blob, read_manifest
 
+pytestmark = pytest.mark.integration
+
 
 class CountingStore:
     """A store that counts the bytes read from it."""

@@ -22,6 +22,8 @@ from typer.testing import CliRunner
 
 from tests.unit.ops.backups.runs import run_cli
 
+pytestmark = pytest.mark.integration
+
 CONTENT = b"picture" * 300_000
 
 

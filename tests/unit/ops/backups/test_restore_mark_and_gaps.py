@@ -28,6 +28,8 @@ from ZODB.Connection import TransactionMetaData
 
 from tests.unit.ops.transfer.files import run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def db(tmp_path):

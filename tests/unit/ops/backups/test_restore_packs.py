@@ -17,6 +17,8 @@ from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
 from raftstorage.ops.backups.writer import back_up
 
+pytestmark = pytest.mark.integration
+
 
 def save_history(tmp_path):
     """Return a backup, and a tid at which a copy cannot reach an object that its latest state needs."""

@@ -10,6 +10,8 @@ from tests.support.ledger import run, run_json
 from tests.unit.node.databases import Hosting, start_nodes, write
 from tests.unit.ops.backups.moving_site import MovingSite
 
+pytestmark = pytest.mark.integration
+
 
 def read_orders(location):
     with open_database(location) as db, db.connect() as connection:

@@ -19,6 +19,8 @@ from tests.support.in_process import SECONDS
 from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("state", ["fenced", "fenced from the beginning", "unreadable replica"])
 def test_a_database_whose_primary_is_elsewhere_does_not_block_the_cut(tmp_path, caplog, state):

@@ -6,6 +6,8 @@ from raftstorage.client import open as open_database
 from tests.support.ledger import run
 from tests.unit.ops.backups.moving_site import MovingSite
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def site(tmp_path):

@@ -23,6 +23,8 @@ from raftstorage.proto.tids import tid_to_seconds
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow
 
+pytestmark = pytest.mark.integration
+
 
 class Sites:
     """Site "a" is the primary. Site "b" replicates from it only when `replicate` is called."""

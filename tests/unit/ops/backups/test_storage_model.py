@@ -19,6 +19,8 @@ from raftstorage.proto.tids import tid_to_seconds
 
 from tests.unit.ops.backups.comparison import check, digest
 
+pytestmark = pytest.mark.integration
+
 
 def change(db: Database, rng: random.Random) -> None:
     with db.transaction() as connection:

@@ -26,6 +26,8 @@ from typer.testing import CliRunner
 
 from tests.support.in_process import Nodes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:

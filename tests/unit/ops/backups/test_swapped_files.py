@@ -14,6 +14,8 @@ from raftstorage.ops.sites.pairing import SiteCatalog
 from tests.support.in_process import Nodes
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def addresses(tmp_path):

@@ -19,6 +19,8 @@ from tests.support.in_process import SECONDS
 from tests.support.ledger import run
 from tests.unit.node.databases import Hosting, start_nodes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def hosting(tmp_path):

@@ -24,6 +24,8 @@ from raftstorage.ops.backups.writer import back_up
 
 from tests.unit.ops.backups.comparison import digest
 
+pytestmark = pytest.mark.integration
+
 
 def made(directory: Path, count: int = 3) -> Path:
     """Each transaction is in a segment of its own, and has a blob."""

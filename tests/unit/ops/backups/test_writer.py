@@ -32,6 +32,8 @@ from raftstorage.ops.backups.writer import back_up
 from tests.unit.ops.backups.comparison import digest
 from tests.unit.ops.backups.helpers import commit
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def databases(tmp_path: Path) -> Iterator[list[Database]]:

@@ -19,6 +19,8 @@ from raftstorage.proto.tids import tid_to_seconds
 from tests.unit.ops.backups.comparison import check, digest
 from tests.unit.ops.backups.helpers import one_by_one
 
+pytestmark = pytest.mark.integration
+
 
 def test_pack_is_recorded_once_where_it_took_effect(tmp_path: Path) -> None:
     location, store = f"embedded:{tmp_path}/data", open_store(f"{tmp_path}/backup")

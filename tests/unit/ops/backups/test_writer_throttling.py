@@ -18,6 +18,8 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.ops.backups.helpers import commit, one_by_one
 
+pytestmark = pytest.mark.integration
+
 #: The time that reading one page takes.
 SECONDS = 0.1
 

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from raftstorage.ops.bench import postgresql
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize(("has_driver", "reason"), [(False, "pip install"), (True, "cannot run")])
 def test_an_incomplete_installation_is_reported_and_leaves_no_files(

@@ -23,6 +23,8 @@ from raftstorage.ops.browser import search
 from raftstorage.ops.browser.app import create_app
 from raftstorage.ops.browser.source import Source
 
+pytestmark = pytest.mark.integration
+
 SHOP = "shop_of_the_browser"
 
 

@@ -24,6 +24,8 @@ from raftstorage.ops.browser.app import create_app
 from raftstorage.ops.browser.source import Source, open_read_only
 from werkzeug.test import TestResponse
 
+pytestmark = pytest.mark.integration
+
 MARKUP = "</title></pre><script>alert('x')</script><img src=x onerror=\"alert(1)\">"
 #: Every HTML tag that the templates use.
 TAGS = """

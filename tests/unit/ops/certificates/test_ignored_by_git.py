@@ -6,7 +6,10 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
 from raftstorage.ops.certificates.authority import Authority
+
+pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parents[4]
 #: The name of a file into which a command writes a secret.

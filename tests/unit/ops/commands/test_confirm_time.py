@@ -12,6 +12,8 @@ from raftstorage.client.cluster.calls.catalog import Catalog
 from tests.support.in_process import Nodes
 from tests.support.ledger import run
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Nodes]:

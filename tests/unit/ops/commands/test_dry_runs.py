@@ -8,6 +8,8 @@ from raftstorage.proto.tids import Z64
 
 from tests.support.commands import run_command
 
+pytestmark = pytest.mark.integration
+
 STEPS = """
 from raftstorage.client import Steps
 

@@ -9,6 +9,8 @@ from typer.testing import CliRunner
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes
 
+pytestmark = pytest.mark.integration
+
 #: Each command, and its exit status. Those that would change a database have nothing to change here.
 COMMANDS = {
     "shell {db} -c print(root)": 0,

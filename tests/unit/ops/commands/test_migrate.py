@@ -15,6 +15,8 @@ from typer.testing import CliRunner
 
 from tests.support.commands import run_command
 
+pytestmark = pytest.mark.integration
+
 CARS = "from persistent import Persistent\nclass Car(Persistent):\n    price = 1\n"
 STEPS = """
 from cars import Car

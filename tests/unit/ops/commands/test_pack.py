@@ -26,6 +26,8 @@ from raftstorage.proto.tids import seconds_to_tid
 from rich.console import Console
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 Invoke = Callable[..., tuple[int, str]]
 
 

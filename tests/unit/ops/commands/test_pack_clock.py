@@ -9,6 +9,8 @@ from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 from ZODB.POSException import StorageError
 
+pytestmark = pytest.mark.integration
+
 MODULES = "ops.commands.pack ops.admin.pack client.cluster.calls.admin client.storage.pack client.objects.database"
 DAY = 86_400
 

@@ -19,6 +19,8 @@ from ZODB.tests.hexstorage import HexStorage
 
 from tests.support.commits import commit
 
+pytestmark = pytest.mark.integration
+
 
 def run(*arguments, status=0):
     done = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)

@@ -9,6 +9,8 @@ from raftstorage.proto.tids import format_tid_time
 from tests.support.ledger import run
 from tests.unit.node.databases import write
 
+pytestmark = pytest.mark.integration
+
 
 class Folder(PersistentMapping):
     is_closed = False

@@ -15,6 +15,8 @@ import transaction
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 CARS = "from persistent import Persistent\nclass Car(Persistent): pass\n"
 
 

@@ -211,6 +211,7 @@ def test_plot_is_written(tmp_path: Path) -> None:
 # ---- samples ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 def test_process_stats_describe_the_given_process() -> None:
     with (Path(os.devnull)).open() as _:

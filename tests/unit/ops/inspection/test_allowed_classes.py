@@ -41,6 +41,7 @@ def store(storage, serial, state, extension=None):
     return commit(storage, {p64(1): (serial, data)}, extension=extension)
 
 
+@pytest.mark.integration
 def test_undo_calls_no_function_of_a_record(storage, tmp_path):
     first = store(storage, z64, {"n": Call(dump_jsonl, [{"a": 1}], str(tmp_path / "called"))})
     second = store(storage, first, {"n": 2})
@@ -50,6 +51,7 @@ def test_undo_calls_no_function_of_a_record(storage, tmp_path):
     assert not (tmp_path / "called").exists()
 
 
+@pytest.mark.integration
 def test_undoing_a_deletion_does_not_unpickle_its_extension(storage, tmp_path):
     deletion = store(storage, store(storage, z64, {"n": 1}), None, {"x": Call(os.mkdir, str(tmp_path / "called"))})
     assert undo(storage, [deletion], user="", note="", dry_run=False).oids == [p64(1)]

@@ -16,6 +16,8 @@ from raftstorage.ops.cli import app
 from raftstorage.proto.tids import timestamp_tid
 from typer.testing import CliRunner
 
+pytestmark = pytest.mark.integration
+
 
 def log(db_address: str, *arguments: str) -> tuple[int, list[str]]:
     done = CliRunner().invoke(app, ["log", "--addresses", db_address, *arguments])

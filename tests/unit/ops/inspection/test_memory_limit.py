@@ -56,6 +56,7 @@ def start(*arguments):
             process.kill()
 
 
+@pytest.mark.integration
 def test_undo_fails_at_the_limit_and_changes_nothing(hosting):
     storage = hosting.database().storage
     first = store(storage, 1, b"\x80\x03cshop\nOrder\n.}V_trees\n" + LARGE_MEMO + b"s.")
@@ -66,6 +67,7 @@ def test_undo_fails_at_the_limit_and_changes_nothing(hosting):
     assert hosting.storage().lastTransaction() == second
 
 
+@pytest.mark.integration
 def test_browse_fails_only_the_page_that_reaches_the_limit(hosting):
     storage, fetch = hosting.database().storage, build_opener(ProxyHandler({})).open
     with start("browse", "--no-open", "--addresses", hosting.addresses) as process:

@@ -175,6 +175,7 @@ def test_control_characters_are_replaced() -> None:
     )
 
 
+@pytest.mark.integration
 def test_an_object_can_be_shown_as_of_the_maximum_tid(tmp_path: Path) -> None:
     db = ZODB.DB(ClientStorage(f"embedded:{tmp_path}/database"))
     for at in (None, db.lastTransaction(), parse_point_in_time("9999-12-31"), b"\xff" * 8):

@@ -15,6 +15,8 @@ from raftstorage.client.collections import Collection, each
 from raftstorage.ops.inspection.undo import UndoResult, undo
 from raftstorage.ops.output.errors import CommandError
 
+pytestmark = pytest.mark.integration
+
 
 class Book(Persistent):
     def __init__(self, isbn: int) -> None:

@@ -177,6 +177,7 @@ def world(store, request, tmp_path, monkeypatch):
         yield world
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("row", "state", "outcome", "store"), list(list_cells()))
 def test_cell(world, row, state, outcome, monkeypatch):
     world.start(STATES[state].nodes, STATES[state].set_up)

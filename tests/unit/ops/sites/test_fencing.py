@@ -31,6 +31,8 @@ from ZODB.utils import z64
 
 from tests.support.commits import commit
 
+pytestmark = pytest.mark.integration
+
 
 class Sites:
     """Three embedded clusters. `north` and `south` start as empty clusters, `first` with one transaction."""

@@ -27,6 +27,7 @@ def test_an_empty_database_is_a_replica_only_at_a_secondary_site(is_secondary, f
     assert [call.args[1].name for call in start.call_args_list] == followed
 
 
+@pytest.mark.integration
 def test_an_empty_database_does_not_follow_its_own_replica(opened):
     primary, secondary = opened("primary"), opened("secondary")
     Replicator(primary, secondary, "primary:1").begin()
@@ -46,6 +47,7 @@ def test_a_promoted_database_does_not_stop_the_follower_of_a_secondary_site():
         follower.run(lambda: False)
 
 
+@pytest.mark.integration
 def test_a_database_without_a_replica_is_reported_in_the_site_role(opened):
     default = SiteDatabase("", "1", "site", is_following=True)
     mock_source, mock_target = (

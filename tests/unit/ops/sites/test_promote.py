@@ -23,6 +23,8 @@ from ZODB.utils import z64
 
 from tests.support.commits import commit
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def sites(tmp_path: Path) -> Iterator[tuple[Cluster, Cluster]]:

@@ -23,6 +23,8 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("1", "a", "b")
 
 

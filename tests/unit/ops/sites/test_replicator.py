@@ -23,6 +23,8 @@ from ZODB.utils import z64
 from tests.support.commits import commit, commit_blob
 from tests.unit.ops.sites.helpers import records
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def storage(tmp_path: Path) -> Iterator[ClientStorage]:

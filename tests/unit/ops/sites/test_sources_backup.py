@@ -30,6 +30,8 @@ from tests.support.ledger import run
 from tests.unit.ops.backups.conftest import bucket, s3  # noqa: F401 - fixtures
 from tests.unit.ops.sites.helpers import records
 
+pytestmark = pytest.mark.integration
+
 
 class BackedUpSite:
     def __init__(self, db: Database, directory: Path, secondary: Cluster) -> None:

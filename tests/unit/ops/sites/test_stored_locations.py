@@ -18,6 +18,8 @@ from tests.support.commands import run_command
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def host(tmp_path):

@@ -20,6 +20,8 @@ from raftstorage.proto.tids import next_tid
 from tests.support.in_process import SECONDS
 from tests.unit.node.databases import start_nodes
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def job(tier, store):

@@ -6,6 +6,8 @@ from raftstorage.ops.tier.errors import Halted, TierError
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.proto.tier import HALT_KEY, epoch_key, owner_key
 
+pytestmark = pytest.mark.integration
+
 
 def test_blobs_without_an_owner_are_not_claimed(site, store):
     store.create(f"blobs/default/{1:012}/{1:016}-{1:016}", b"a blob of another cluster")

@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.blob_tier import run
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("pattern", ["blobs/*/*", "segments/*"])
 def test_a_corrupt_backup_overwrites_nothing(site, tmp_path, pattern):

@@ -11,6 +11,8 @@ from raftstorage.proto.tier import sweep_key
 
 from tests.support.blob_tier import run
 
+pytestmark = pytest.mark.integration
+
 GRACE_SECONDS = 3600
 
 

@@ -22,6 +22,8 @@ from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import append_changes, content_of, make_datafs, offsets, run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 Z64 = b"\0" * 8
 
 # ---- Complete copies -------------------------------------------------------------------------------------------

@@ -29,6 +29,8 @@ from ZODB.serialize import ObjectWriter, referencesf
 from tests.unit.ops.transfer.blob_files import files, writable
 from tests.unit.ops.transfer.files import content_of, run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 LARGE = os.urandom(700_000)
 #: The number of blob revisions that `make_with_blobs` creates.
 BLOBS = 6

@@ -13,6 +13,8 @@ from ZODB.FileStorage import FileIterator, FileStorage
 from tests.unit.ops.transfer.blob_files import writable
 from tests.unit.ops.transfer.files import run_import
 
+pytestmark = pytest.mark.integration
+
 TRANSACTIONS = 70  # the damage lies before the transactions that a repeated import compares
 
 

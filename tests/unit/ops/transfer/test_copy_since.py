@@ -5,12 +5,15 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage import FileStorage
 
 from tests.support.commands import run_command
+
+pytestmark = pytest.mark.integration
 
 
 def test_since_exports_only_later_transactions_with_blobs_and_undone_data(tmp_path: Path, db_address: str) -> None:

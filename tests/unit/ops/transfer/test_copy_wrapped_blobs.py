@@ -25,6 +25,8 @@ from tests.conformance.cases import Hex
 from tests.unit.ops.transfer.blob_files import files, writable
 from tests.unit.ops.transfer.files import content_of, run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 LARGE = b"large" * 100_000
 #: The number of blob revisions that `make` creates.
 BLOBS = 4

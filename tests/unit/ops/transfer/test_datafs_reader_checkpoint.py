@@ -22,6 +22,7 @@ def few_are_compared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 3)
 
 
+@pytest.mark.integration
 def test_old_transactions_are_not_read_again(
     tmp_path: Path, db_address: str, stored: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -44,6 +45,7 @@ def test_old_transactions_are_not_read_again(
     assert not seen & set(positions[10:-10])
 
 
+@pytest.mark.integration
 def test_old_corruption_is_reported_again(tmp_path: Path, db_address: str) -> None:
     """The run that skipped the corrupt part may have been interrupted before reporting it."""
     path = make_datafs(tmp_path / "Data.fs", count=40)

@@ -16,6 +16,7 @@ from ZODB.utils import p64
 from tests.unit.ops.transfer.files import content_of, make_datafs, offsets, run_export, run_import
 
 
+@pytest.mark.integration
 def test_a_lock_failure_is_not_reported_as_in_use(
     tmp_path: Path, db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +53,7 @@ def test_a_file_of_another_format_is_not_overwritten(tmp_path: Path, name: str) 
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {name: "notes"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["out.fs", "out.fs.part"])
 def test_an_empty_file_is_filled(tmp_path: Path, db_address: str, name: str) -> None:
     run_import(source := make_datafs(tmp_path / "Data.fs"), db_address)
@@ -60,6 +62,7 @@ def test_an_empty_file_is_filled(tmp_path: Path, db_address: str, name: str) -> 
     assert content_of(tmp_path / "out.fs") == content_of(source)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("torn_bytes", [2, 60])
 def test_a_resumed_export_truncates_only_the_torn_transaction(
     tmp_path: Path, db_address: str, torn_bytes: int

@@ -20,6 +20,8 @@ from ZODB.utils import load_current
 
 from tests.unit.ops.transfer.files import append_changes, content, content_of, make_datafs, run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 # ---- Current revisions only ------------------------------------------------------------------------------------
 
 

@@ -20,6 +20,8 @@ from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content_of, make_datafs, run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 #: One ASCII character followed by two-byte characters, so that the size limit falls inside a character.
 LONG = "x" + "ö" * 35_000
 CUT = ("x" + "ö" * 32_767).encode()

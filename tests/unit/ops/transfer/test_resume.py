@@ -23,6 +23,8 @@ from ZODB.tests.hexstorage import HexStorage
 
 from tests.unit.ops.transfer.files import run_export, run_import
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture(autouse=True)
 def full_comparisons(monkeypatch):

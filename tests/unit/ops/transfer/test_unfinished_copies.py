@@ -40,6 +40,8 @@ from ZODB.FileStorage import FileStorage
 from tests.support import in_process
 from tests.unit.node.databases import Hosting, start_nodes, write
 
+pytestmark = pytest.mark.integration
+
 #: The source has two packed transactions, of which the first refers to an object of the second, and two others.
 IN_GAP, AFTER_GAP = 1, 3
 

@@ -31,6 +31,7 @@ def test_a_legacy_encoding_is_refused_with_its_line(tmp_path):
         read_tokens(path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_a_token_is_appended_in_the_encoding_of_the_file(tmp_path, encoding):
     (path := tmp_path / "tokens").write_text(TOKEN.line, encoding)

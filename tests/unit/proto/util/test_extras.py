@@ -94,6 +94,7 @@ def test_the_all_extra_includes_every_extra_that_a_message_can_name() -> None:
     assert EXTRA_MODULES.keys() <= declared.keys()
 
 
+@pytest.mark.integration
 def test_a_node_without_its_extra_exits_with_one_line() -> None:
     script = "import sys; sys.modules['rocksdict'] = None; import raftstorage.node.__main__"
     done = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True)
@@ -102,6 +103,7 @@ def test_a_node_without_its_extra_exits_with_one_line() -> None:
     assert line.startswith("a storage node requires the node extra. Run")
 
 
+@pytest.mark.integration
 def test_a_command_on_an_embedded_database_without_the_node_extra_prints_one_line(tmp_path: Path) -> None:
     script = "import sys; sys.modules['rocksdict'] = None; from raftstorage.ops.cli import app; app()"
     argv = [sys.executable, "-W", "ignore", "-c", script, "shell", f"embedded:{tmp_path}/db", "-c", "1"]

@@ -33,6 +33,7 @@ def test_without_a_provider_nothing_is_traced() -> None:
     assert get_tracer() is None, "there must be no tracer until a provider is set"
 
 
+@pytest.mark.integration
 def test_opentelemetry_is_not_imported_unless_used(tmp_path: object) -> None:
     program = (
         "import sys; from raftstorage.client import ClientStorage; s = ClientStorage('embedded:' + sys.argv[1]);"
