@@ -37,6 +37,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
+    import matplotlib.font_manager  # noqa: F401 - on a new machine, the first import runs `fc-list`
     from raftstorage.node.embedded.node import EmbeddedNode
     from raftstorage.node.node import Node
 
