@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
@@ -147,8 +148,11 @@ def _read_last_tid(addresses: Sequence[str], database: str, timeout: float) -> b
 
 
 async def _verify_node(node: NodeResult, request: pb.VerifyRequest, seconds: float, access: Access | None) -> None:
-    """Verify one node, and store the result in `node`. Retries while the node lags, packs or restarts."""
-    deadline = time.monotonic() + min(seconds, UNREACHABLE_SECONDS)  # extended once the node has responded
+    """Verify one node, and store the result in `node`. Retries while the node lags, packs or restarts.
+
+    A node that never responds is dialed once, because each dial already makes several attempts on every path.
+    """
+    deadline = -math.inf
     overdue, has_responded = OVERDUE_SECONDS, False
     channel: AdminChannel | None = None
     async with AsyncExitStack() as resources:
