@@ -23,6 +23,9 @@ from tests.e2e.hosts.scenarios import SCENARIOS
 
 #: Scenarios that share a cluster. Its lists grow with each commit, and so do the commits.
 MAX_SCENARIOS_PER_CLUSTER = 6
+#: A node runs one verification at a time, so the runs of `verify` on all ways in must not arrive faster than the
+#: node finishes them. For the same reason, each of those scenarios starts with an empty database.
+COMMAND_INTERVAL_SECONDS = 6.0
 
 
 def format_row(outcome: Outcome) -> str:
@@ -75,7 +78,9 @@ def main(
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
     runs: Annotated[int, typer.Option(min=1, help="Runs of each command on each way in, per fault.")] = 20,
-    interval: Annotated[float, typer.Option(help="Seconds between those runs. Raise it on a busy machine.")] = 1.2,
+    interval: Annotated[
+        float, typer.Option(help="Seconds between those runs. Raise it on a busy machine.")
+    ] = COMMAND_INTERVAL_SECONDS,
     repeat: Annotated[
         int, typer.Option(min=1, help="Runs of each scenario. Prints the spread of the pauses.")
     ] = 1,
@@ -101,7 +106,8 @@ def main(
     clusters: list[tuple[Layout, list[str]]] = []
     for name in names:
         layout = SCENARIOS[name].layout
-        shared = [names for each, names in clusters if each == layout and len(names) < MAX_SCENARIOS_PER_CLUSTER]
+        limit = 1 if layout.has_entrances else MAX_SCENARIOS_PER_CLUSTER
+        shared = [names for each, names in clusters if each == layout and len(names) < limit]
         shared[0].append(name) if shared else clusters.append((layout, [name]))
     directory, stop = Path(tempfile.mkdtemp(prefix="raftstorage-hosts-")), threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):  # the clusters must remove their mounts and namespaces
