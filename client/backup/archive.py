@@ -249,14 +249,14 @@ class Archive:
     ) -> SegmentInfo:
         """Write a segment of the transactions after the tid `begin`, without publishing it.
 
-        `fill` writes the contents, and returns the segment's `last` and `whole_from`.
+        `fill` writes the contents, and returns the segment's `last` and `restorable_from`.
         """
         name = f"{SEGMENTS}{begin.hex()}-{secrets.token_hex(4)}.zst"
         with self.store.open_writer(name, size_hint) as file:
             writer = SegmentWriter(file.write)
-            last, whole_from = fill(writer)
+            last, restorable_from = fill(writer)
             about = {"backup": self.manifest.backup, "name": name, "after": begin.hex(), "last": last.hex()}
-            return SegmentInfo(name, begin, last, whole_from, *writer.close(about))
+            return SegmentInfo(name, begin, last, restorable_from, *writer.close(about))
 
     def segment(self, part: SegmentInfo) -> Segment:
         found = self._segments.get(part.name)
@@ -285,7 +285,7 @@ class Archive:
         """Return the first restorable transaction after `tid` and up to `point`, or Z64 if there is none."""
         while tid < point:
             parts = [part for part in self.manifest.parts if part.after <= tid < part.last]
-            part = min(parts, key=lambda part: (part.whole_from, part.size))
+            part = min(parts, key=lambda part: (part.restorable_from, part.size))
             for item in self.segment(part).items(next_tid(tid), point):
                 if isinstance(item, TransactionHeader):
                     return item.tid

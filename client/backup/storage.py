@@ -192,7 +192,9 @@ class BackupStorage:
         if data is None:
             raise POSException.POSKeyError(oid)
         following = self._next_tid(oid, entry.tid)
-        if following and any(next_tid(part.after) < tid <= following <= part.whole_from for part in self._parts):
+        if following and any(
+            next_tid(part.after) < tid <= following <= part.restorable_from for part in self._parts
+        ):
             return None
         return data, entry.tid, following
 
@@ -318,7 +320,7 @@ class BackupStorage:
             head: TransactionHeader | None = None
             records: list[Revision] = []
             items = self._archive.segment(part).items(max(begin, next_tid(part.after)), end)
-            for item in mark_packed(items, part.whole_from):
+            for item in mark_packed(items, part.restorable_from):
                 if type(item) is TransactionHeader:
                     if head is not None:
                         yield _Transaction(head, records)

@@ -76,7 +76,7 @@ def plan_prune(archive: Archive, limit: bytes, period_ends: Iterable[bytes]) -> 
         begin = steps[-1].slices[-1].last if steps else Z64
         slices = _choose_slices(manifest, begin, end, max(end, oldest_recent) if end == cutoff else end)
         part = slices[0].part
-        is_thinned = slices == [Slice.of(part)] and part.thinned and part.whole_from == point
+        is_thinned = slices == [Slice.of(part)] and part.thinned and part.restorable_from == point
         steps.append(Step(slices, point, is_thinned))
 
     tails, recent = _plan_recent(manifest, steps, oldest_recent, required)
@@ -95,9 +95,9 @@ def _choose_slices(manifest: Manifest, begin: bytes, end: bytes, restorable_tid:
             (
                 part
                 for part in manifest.parts
-                if part.after <= begin < part.last and part.whole_from <= restorable_tid
+                if part.after <= begin < part.last and part.restorable_from <= restorable_tid
             ),
-            key=lambda part: (not part.thinned, max(part.whole_from, begin), part.after != begin, part.size),
+            key=lambda part: (not part.thinned, max(part.restorable_from, begin), part.after != begin, part.size),
         )
         slices.append(Slice(part, begin, min(part.last, end)))
         begin = slices[-1].last
@@ -114,7 +114,7 @@ def _plan_recent(
     first_tids = dict(manifest.restorable_parts())
     for part in manifest.without_segments(()).parts:
         if part.after < cutoff < part.last:
-            if first_tids.get(part, part.whole_from) <= oldest_recent:
+            if first_tids.get(part, part.restorable_from) <= oldest_recent:
                 crossing.append(part)
             else:  # the segment is a shortcut to a recent point in time
                 kept += [*manifest.base_chain(part.after), part]
@@ -122,11 +122,14 @@ def _plan_recent(
     def outcome(tails: Iterable[SegmentInfo]) -> Manifest:
         planned = [
             replace(
-                step.slices[0].part, after=step.slices[0].after, last=step.slices[-1].last, whole_from=step.point
+                step.slices[0].part,
+                after=step.slices[0].after,
+                last=step.slices[-1].last,
+                restorable_from=step.point,
             )
             for step in steps
         ]
-        planned += (replace(part, after=cutoff, whole_from=Z64) for part in tails)
+        planned += (replace(part, after=cutoff, restorable_from=Z64) for part in tails)
         return replace(manifest, parts=[*planned, *kept]).without_segments(())
 
     # Overlapping segments hold the same recent transactions, and one copy is enough.

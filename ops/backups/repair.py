@@ -67,7 +67,7 @@ class FileCheck:
         self._archive.refresh()
         parts = self._archive.manifest.parts
         damaged = [part for part in parts if self._is_damaged(part, part.after >= reads_after)]
-        self.pending |= {part.name: max(part.after, part.whole_from) for part in damaged}
+        self.pending |= {part.name: max(part.after, part.restorable_from) for part in damaged}
         for part in damaged:
             self._rewrite_segment(part)
         self._repair_blobs()
@@ -103,7 +103,7 @@ class FileCheck:
 
     def _rewrite_segment(self, part: SegmentInfo) -> None:
         archive = self._archive
-        self.pending[part.name] = max(part.after, part.whole_from)
+        self.pending[part.name] = max(part.after, part.restorable_from)
         archive.reload()
         if part in archive.manifest.parts:  # otherwise another run has replaced the segment
             if self._cluster is not None and _drop_if_redundant(archive.manifest, part):
@@ -133,7 +133,7 @@ class FileCheck:
             return []
         copies = (
             replace(
-                write_segment(archive, [Slice.of(each)], archive.segment(each).read_all(), each.whole_from),
+                write_segment(archive, [Slice.of(each)], archive.segment(each).read_all(), each.restorable_from),
                 thinned=each.thinned,
             )
             for each in originals
@@ -148,7 +148,7 @@ class FileCheck:
         chains: dict[bytes, list[SegmentInfo]] = {part.after: []}
         for each in sorted(known, key=lambda each: (each.after, each.name)):
             is_useful = each.after in chains and each.last not in chains and each.last <= part.last
-            if is_useful and each.whole_from <= part.whole_from:
+            if is_useful and each.restorable_from <= part.restorable_from:
                 with suppress(*DAMAGE_ERRORS):
                     archive.segment(each).check()
                     chains[each.last] = [*chains[each.after], each]

@@ -233,7 +233,7 @@ class _Source:
         self._archive = archive
         self._after = after
         self._point = point
-        self._whole_from = Z64  # the segments read so far omit revisions before this tid
+        self._restorable_from = Z64  # the segments read so far omit revisions before this tid
         self.blob_bytes = 0  # blob bytes read so far
 
     def iterator(self) -> Iterator[Any]:
@@ -251,8 +251,8 @@ class _Source:
         segment = self._archive.segment(part)
         is_complete = part.last <= self._point
         items = segment.read_all() if is_complete else segment.items(next_tid(part.after), self._point)
-        self._whole_from = max(self._whole_from, part.whole_from)
-        return mark_packed(items, self._whole_from)
+        self._restorable_from = max(self._restorable_from, part.restorable_from)
+        return mark_packed(items, self._restorable_from)
 
     def blob_of(self, record: Revision) -> IO[bytes] | None:
         """Return a temporary file with the record's blob, or None if the record has no blob."""

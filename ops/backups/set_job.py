@@ -328,7 +328,7 @@ class BackupSetJob(ExitStack):
         if (may_be_partial or tid < status.last_tid) and manifest.number:
             tid = min(tid, archive.latest_state(tid))
         first = previous.first if previous and previous.is_in_backup(manifest.backup) else Z64
-        if first == Z64 and any(part.after == part.whole_from == Z64 for part in manifest.parts):
+        if first == Z64 and any(part.after == part.restorable_from == Z64 for part in manifest.parts):
             try:
                 first = archive.next_transaction(Z64, min(tid, manifest.last))  # a prune will remove this fact
             except BackupError as error:

@@ -98,7 +98,7 @@ def check_references(archive: Archive, source: str, wait_timeout: float) -> int:
 def _unexplained(archive: Archive, point: bytes, missing: Iterable[bytes]) -> list[bytes]:
     """Return the missing objects that the source may have had: the history has a gap, and no deletion of them."""
     chain = archive.manifest.restore_chain(point)
-    if all(part.whole_from == Z64 for part in chain):
+    if all(part.restorable_from == Z64 for part in chain):
         return []
     return [oid for oid in missing if not any(archive.segment(part).find(oid, next_tid(point)) for part in chain)]
 

@@ -181,7 +181,7 @@ def rebuild_segment(archive: Archive, cluster: Cluster, lost: SegmentInfo) -> li
     page = next(
         TransactionReader(cluster, lost.last, on_pack="continue").pages(lost.last, lost.last, only_oids=True), None
     )
-    if page is None or page.packed > max(lost.after, lost.whole_from):
+    if page is None or page.packed > max(lost.after, lost.restorable_from):
         return []
     run = _Run(archive, cluster, lost.last)
     run.packs = 0
@@ -190,7 +190,7 @@ def rebuild_segment(archive: Archive, cluster: Cluster, lost: SegmentInfo) -> li
         run.pool = pool
         while not found or found[-1].last < lost.last:
             found.append(run.write(found[-1].last if found else lost.after)[0])
-    return found if max(part.whole_from for part in found) <= lost.whole_from else []
+    return found if max(part.restorable_from for part in found) <= lost.restorable_from else []
 
 
 def recopy_blob(archive: Archive, cluster: Cluster, oid: bytes, tid: bytes, lost: BlobInfo) -> bool:
@@ -316,9 +316,9 @@ class _Run:
                     or time.monotonic() >= until
                 )
                 if enough and tid and not page.position:
-                    return tid, self._whole_from(begin)
+                    return tid, self._find_restorable_from(begin)
             self._pages = None
-            return self._point, self._whole_from(begin)
+            return self._point, self._find_restorable_from(begin)
 
         part = self._archive.write(begin, fill)
         self._archive.store.flush()
@@ -366,7 +366,7 @@ class _Run:
         earlier, self.position = self.position, read_position(self._cluster)
         if is_rolled_back(earlier, self.position):
             raise Unavailable("the database was rolled back to an older copy during the run: run the backup again")
-        if part.whole_from != Z64:
+        if part.restorable_from != Z64:
             self._pack_steps = self.position.pack_steps
 
     def _read_ahead(self, pages: Iterator[pb.Transactions]) -> Iterator[pb.Transactions]:
@@ -394,7 +394,7 @@ class _Run:
         if event.last:
             writer.add_pack_event(PackEvent(event.tid, False))
 
-    def _whole_from(self, begin: bytes) -> bytes:
+    def _find_restorable_from(self, begin: bytes) -> bytes:
         return self._packed if self._packed > begin else Z64
 
     def _copy_blobs(self, tid: bytes, transaction: pb.CommittedTransaction) -> dict[bytes, BlobInfo]:

@@ -36,7 +36,7 @@ def find_in_backup(archive: Archive, tid: bytes) -> Presence:
     parts = [part for part in archive.manifest.parts if part.after < tid <= part.last]
     if any(archive.segment(part).find_header(tid) for part in parts):
         return Presence.FOUND
-    return Presence.PACKED if parts and all(part.whole_from >= tid for part in parts) else Presence.MISSING
+    return Presence.PACKED if parts and all(part.restorable_from >= tid for part in parts) else Presence.MISSING
 
 
 def find_in_both(archive: Archive, cluster: Cluster, tid: bytes) -> Presence:
@@ -51,10 +51,10 @@ def find_in_both(archive: Archive, cluster: Cluster, tid: bytes) -> Presence:
     if found != {Presence.FOUND}:
         return Presence.MISSING if Presence.MISSING in found else Presence.PACKED
     parts = (part for part in archive.manifest.parts if part.after < tid <= part.last)
-    part = min(parts, key=lambda part: part.whole_from)
+    part = min(parts, key=lambda part: part.restorable_from)
     stored = {record.oid: record.data for each in page.transactions for record in each.records}
     is_stored_complete = page.packed < tid and not page.more and page.transactions[0].status != b"p"
-    is_saved_complete, saved, equal = part.whole_from < tid, 0, 0
+    is_saved_complete, saved, equal = part.restorable_from < tid, 0, 0
     for item in archive.segment(part).items(tid, tid):
         if isinstance(item, Revision):
             if stored.get(item.oid) not in (None, item.data or b""):

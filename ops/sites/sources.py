@@ -411,8 +411,8 @@ class BackupSource(Source):
         done = last  # a segment may end with a transaction that a pack has removed
         while done < point:
             part = self._next_part(done)
-            if part.whole_from > done:
-                yield part.whole_from
+            if part.restorable_from > done:
+                yield part.restorable_from
             for each in group_transactions(self._items(part, done)):
                 if isinstance(each, PackEvent):
                     yield from _convert_pack_event(each, last)
@@ -433,7 +433,7 @@ class BackupSource(Source):
     def _next_part(self, last: bytes) -> SegmentInfo:
         """Return the segment to read after `last`. If several overlap, prefer full history, then small size."""
         parts = [part for part in self._open_archive().manifest.parts if part.after <= last < part.last]
-        return min(parts, key=lambda part: (max(part.whole_from, last), part.size))
+        return min(parts, key=lambda part: (max(part.restorable_from, last), part.size))
 
     def _items(self, part: SegmentInfo, last: bytes) -> Iterator[Item]:
         """Iterate over a segment's items from transaction `last` on, to include the pack events that follow it."""

@@ -129,13 +129,13 @@ class TransactionReader:
         )
 
     def _read_events(self, request: pb.ReadTransactions) -> Iterator[Event]:
-        unread, whole_from, gap_end = request.start, Z64, Z64
+        unread, packed_tid, gap_end = request.start, Z64, Z64
         while unread <= request.stop:
             request.start, request.position = unread, 0
             for page in self._read_pages(request, request.stop):
-                if page.packed >= unread and page.packed > whole_from:
-                    whole_from = page.packed
-                    yield whole_from
+                if page.packed >= unread and page.packed > packed_tid:
+                    packed_tid = page.packed
+                    yield packed_tid
                 packs = deque(page.packs)
                 for number, each in enumerate(page.transactions, 1):
                     while packs and packs[0].after < each.tid:
