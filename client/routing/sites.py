@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 
 
 class Site(NamedTuple):
@@ -14,12 +15,17 @@ class Site(NamedTuple):
     leader: pb.Leader
 
     @property
-    def role(self) -> pb.Standing:
-        return self.leader.standing
+    def role(self) -> SiteRole:
+        return self.leader.standing  # the protocol's name for the site role
+
+    @property
+    def has_role(self) -> bool:
+        """Whether the node reported a site role: the cluster has another site, or took part in a takeover."""
+        return self.leader.HasField("standing")
 
     @property
     def lineage(self) -> pb.Lineage:
-        return self.leader.standing.lineage
+        return self.role.lineage
 
     @property
     def origin(self) -> str:

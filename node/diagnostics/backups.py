@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.site_role import has_unfenced_source
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.storage_pb2 import Subscription
 
@@ -55,7 +56,7 @@ def is_saved_by_job(subscribers: Iterable[Subscription], last_tid: bytes) -> boo
 
 def lacks_backup(subscribers: Iterable[Subscription], last_tid: bytes, site: pb.Followed | None) -> bool:
     """Return whether a writable database has data that no backup covers."""
-    is_writable = site is None or site.untold
+    is_writable = site is None or has_unfenced_source(site)
     return is_writable and any(last_tid) and not any(is_usable_backup(each, last_tid) for each in subscribers)
 
 

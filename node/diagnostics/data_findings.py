@@ -11,6 +11,7 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.settings.upkeep import FOLLOW
+from raftstorage.proto.site_role import get_readable_from, get_replication_error, has_unfenced_source
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid
 from raftstorage.proto.util.text import format_size
@@ -94,7 +95,7 @@ def check_site(
     if not database.HasField("followed"):
         return
     found = database.followed
-    if found.untold:
+    if has_unfenced_source(found):
         site = found.site
         how = f"raftstorage follow fences that site once it responds, and so does raftstorage promote{option}"
         if is_backup(site):
@@ -115,9 +116,9 @@ def check_site(
                 f"with raftstorage export only.fs --blob-dir only.blobs {since} --from "
                 f"{location}, and repeat the changes that you need on the primary site",
             )
-    elif found.trouble:
-        yield Finding(f"replication from {found.site} is failing ({found.trouble})", replicator_advice)
-    elif found.whole_from:
+    elif error := get_replication_error(found):
+        yield Finding(f"replication from {found.site} is failing ({error})", replicator_advice)
+    elif get_readable_from(found):
         yield Finding(
             f"this site cannot serve reads yet, because a pack at {found.site} removed transactions that had "
             "not been replicated",

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
+from raftstorage.proto.site_role import has_unfenced_source
 
 from .databases import summarize_databases
 from .installation import Adviser
@@ -43,7 +44,9 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         return []
     notices, jobs = [], {job.name for job in source.upkeep.state.jobs if job.state != IDLE_STATE}
     databases = summarize_databases(statuses)
-    writable = [each for each in databases if each.status.followed.untold or not each.status.followed.site]
+    writable = [
+        each for each in databases if has_unfenced_source(each.status.followed) or not each.status.followed.site
+    ]
     in_use = [each.status.name for each in writable if any(each.status.last_tid)]
     if in_use and (idle := [job.name for job in source.upkeep.state.jobs if job.name not in jobs]):
         return [

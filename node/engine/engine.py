@@ -36,6 +36,7 @@ from raftstorage.node.engine.verify import DatabaseScan, StateDigest
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tier import DEFAULT_FOLDER
 
 #: Number of a database's own log entries for which a transaction id is remembered, to detect retried commits. This
@@ -135,7 +136,7 @@ class Engine:
         return self.state.pack
 
     @property
-    def site_role(self) -> pb.Standing:
+    def site_role(self) -> SiteRole:
         """The role of this cluster as a primary or secondary site."""
         return self.state.site_role
 

@@ -16,6 +16,7 @@ from prometheus_client.registry import Collector
 from raftstorage.node.diagnostics.backups import find_deadline
 from raftstorage.node.diagnostics.refusals import find_refusal
 from raftstorage.proto.admin_pb2 import DatabaseStatus, Followed, HeldJob
+from raftstorage.proto.site_role import has_unfenced_source
 from raftstorage.proto.storage_pb2 import Delay, PackState, Subscription
 
 _PACK_PHASES = ("marking", "collecting", "removing", "done")
@@ -135,7 +136,7 @@ def _maintenance(database: DatabaseSample) -> Iterator[_Series]:
         yield from _pack(database.pack)
     for subscription in database.subscriptions:
         yield from _subscriber(subscription)
-    if (site := database.followed) is not None and site.untold:
+    if (site := database.followed) is not None and has_unfenced_source(site):
         yield "site_untold", 1, {}
     elif site is not None and not site.stopped:
         yield "site_behind_seconds", time.time() - site.complete if site.complete else inf, {}

@@ -70,6 +70,7 @@ def leader_message(driver: DatabaseDriver, level: int, committed: Membership, da
         history=timeline_id(database_id, committed.history),
         past=[timeline_id(database_id, each) for each in committed.past],
         given_up=[timeline_id(database_id, each) for each in committed.given_up],
+        # `standing` is the protocol's name for the site role.
         standing=site_role if site_role.site or site_role.takeover else None,
     )
 

@@ -82,6 +82,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import HeldJob
 from raftstorage.proto.auth import allowed_requests, has_role
 from raftstorage.proto.databases import DEFAULT_DATABASE, is_default_name
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.versions import negotiate_version, supported_range
 
 log = logging.getLogger(__name__)
@@ -99,7 +100,7 @@ def _disk_full_event() -> pb.Event:
     return event
 
 
-def _write_routing(site_role: pb.Standing) -> tuple[object, ...]:
+def _write_routing(site_role: SiteRole) -> tuple[object, ...]:
     """Return the fields of the site role that determine which site accepts writes."""
     lineage = site_role.lineage
     return site_role.following, site_role.stopped, lineage.origin, lineage.promoted, lineage.other
@@ -371,6 +372,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         """Add the invalidations to the log, respond to the waiting requests, and then notify the other clients."""
         if self._rollback_detector.unverified:
             self._rollback_detector.on_applied()
+        # Reads the protocol's field instead of calling `get_readable_from`, because this runs for every commit.
         if self._engine.sites.readable_from > self._site_role.whole_from:
             self._end_all_sessions("a pack on the primary site has removed changes; reconnect")
         changes, membership_changed = [], False

@@ -28,6 +28,7 @@ from raftstorage.proto import (
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
 from raftstorage.proto.periods import MAX_PERIODS, UNKNOWN_ERROR
+from raftstorage.proto.site_role import get_readable_from
 from raftstorage.proto.tids import MAX_CLIENT_TID
 from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
@@ -248,7 +249,7 @@ def check_stand(request: pb.Stand) -> pb.Failure | None:
     ids = request.following, request.told, request.follow.following, request.open.takeover, request.stop.takeover
     if any(len(each) > 16 for each in ids):
         return invalid("a replication id or takeover id must have 16 bytes")
-    tids = request.reached.whole_from, request.stop.common, request.follow.expected_last_tid, pack.after
+    tids = get_readable_from(request.reached), request.stop.common, request.follow.expected_last_tid, pack.after
     return _check_tids(*tids)
 
 

@@ -29,6 +29,7 @@ from raftstorage.ops.admin.polling import iter_peers
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.site_role import has_unfenced_source
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, tid_to_seconds
 from raftstorage.proto.util.text import format_count, format_duration, format_size
@@ -170,7 +171,7 @@ def _describe_default_clients(statuses: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _format_site(followed: Followed, now: float) -> str:
     """Describe the site's role and, for a secondary site, its replication lag."""
-    if followed.untold:
+    if has_unfenced_source(followed):
         return f"promoted to primary; the old primary {followed.site} is not fenced yet"
     if followed.stopped:
         return f"fenced and read-only: writes go to {followed.site}"

@@ -44,6 +44,7 @@ from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.site_role import get_readable_from
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, MAX_TID, Z64, timestamp_tid
 from transaction.interfaces import TransientError
 
@@ -402,7 +403,7 @@ def _may_be_partial(status: DatabaseStatus, default: DatabaseStatus, error: Exce
     """
     if isinstance(error, SourceFenced):
         return status.followed.stopped and not default.followed.stopped
-    is_unreadable = isinstance(error, Unavailable) and bool(status.followed.whole_from)
+    is_unreadable = isinstance(error, Unavailable) and bool(get_readable_from(status.followed))
     return is_unreadable and not (is_following(default) or default.followed.stopped)
 
 

@@ -14,8 +14,8 @@ from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
 from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.connect.ancestry import describe_lost_change, find_in_cluster, is_backup_of
 from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
-from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
+from raftstorage.proto.site_role import SiteRole, get_readable_from, get_replication_error
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
 
@@ -39,7 +39,7 @@ class SourceState(NamedTuple):
     last_tid: bytes
     #: The leader's clock, in seconds since 1970.
     clock: float
-    role: pb.Standing
+    role: SiteRole
     #: The cluster's position, if the backup is proven to be an earlier state of it. Otherwise NO_POSITION.
     position: Position = NO_POSITION
     #: The database is being filled, and the states after `last_tid` are incomplete.
@@ -70,7 +70,7 @@ class SourceState(NamedTuple):
             )
         role = self.role
         max_lag = MAX_BACKUP_SITE_LAG_SECONDS if is_backup(role.site) else MAX_SITE_LAG_SECONDS
-        is_current = self.clock - self.complete_at <= max_lag and not role.trouble
+        is_current = self.clock - self.complete_at <= max_lag and not get_replication_error(role)
         if not role.following or is_current:
             return ""
         since = f"since {format_tid_time(timestamp_tid(self.complete_at))}" if self.complete_at else "yet"
@@ -95,7 +95,7 @@ def read_source(archive: Archive, cluster: Cluster) -> SourceState:
         # Stop at the last transaction that both sites have. If the backup contained later transactions, the new
         # primary could not continue it.
         source = source._replace(last_tid=min(point, role.common))
-    if role.whole_from > point:
+    if get_readable_from(role) > point:
         raise Unavailable(
             f"cannot back up this secondary site yet: it has no consistent state until it has caught up with "
             f"{role.site}. Wait, or back up the primary site"

@@ -33,8 +33,9 @@ from raftstorage.ops.supervision import report_progress
 from raftstorage.proto.addresses import split_database
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
-from raftstorage.proto.storage_pb2 import Stand, Standing
+from raftstorage.proto.storage_pb2 import Stand
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
 from raftstorage.proto.transport.tls import client_access
 
@@ -117,33 +118,33 @@ def promote(
 def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: bool, gone: bool) -> None:
     """Take the next step that the site role of one database calls for. `site` is --site, and may be empty."""
     try:
-        standing = admin.get_site_role(cluster)
+        role = admin.get_site_role(cluster)
     except ClusterError as error:
         raise CommandError(str(error)) from None
-    distrust = "" if site == standing.site else describe_distrust(cluster, standing)
-    if distrust and (standing.stopped or not site):
-        problem = f"this command does not open {standing.site}: {distrust}"
-        if not (standing.stopped or gone or (force and standing.following)):
+    distrust = "" if site == role.site else describe_distrust(cluster, role)
+    if distrust and (role.stopped or not site):
+        problem = f"this command does not open {role.site}: {distrust}"
+        if not (role.stopped or gone or (force and role.following)):
             raise CommandError(
                 f"{problem}. If you know this database's other site, name its nodes with --site. If there is "
                 "none, use --force --gone. Nothing was changed"
             )
         connect = partial(_refuse_connection, problem)
-    site = site or standing.site
+    site = site or role.site
     other = partial(connect, site)
-    if standing.stopped:
-        _unfence(cluster, standing, cluster.location, connect, force=force)
-    elif standing.following:
+    if role.stopped:
+        _unfence(cluster, role, cluster.location, connect, force=force)
+    elif role.following:
         if gone and not force:
             raise CommandError("--gone applies only to a forced promotion: add --force", 2)
-        following = standing.following
-        if is_backup(standing.site) and distrust:
-            echo(f"warning: {standing.site} may have more transactions, but is not read: {distrust}", err=True)
-        elif is_backup(standing.site):
-            following = _replicate_rest_of_backup(cluster, standing.site, following, force=force)
+        following = role.following
+        if is_backup(role.site) and distrust:
+            echo(f"warning: {role.site} may have more transactions, but is not read: {distrust}", err=True)
+        elif is_backup(role.site):
+            following = _replicate_rest_of_backup(cluster, role.site, following, force=force)
         _promote_secondary(cluster, other, site, following, force=force, gone=gone, connect=connect)
-    elif standing.site:
-        _fence_old_primary(cluster, other, site, standing, gone=gone)
+    elif role.site:
+        _fence_old_primary(cluster, other, site, role, gone=gone)
     else:
         raise CommandError("this cluster already accepts writes")
 
@@ -155,10 +156,10 @@ def _refuse_connection(problem: str, site: str) -> Cluster:
 def _describe_promotion(cluster: Cluster) -> dict[str, Any]:
     """Return the JSON result of `promote`. `unfenced_site` is the old primary, if it may still accept writes."""
     try:
-        standing = admin.get_site_role(cluster)
+        role = admin.get_site_role(cluster)
     except ClusterError as error:
         raise CommandError(f"the promotion succeeded, but its result cannot be read: {error}") from None
-    return {"last_common": standing.common.hex(), "unfenced_site": standing.site or None}
+    return {"last_common": role.common.hex(), "unfenced_site": role.site or None}
 
 
 def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) -> Cluster:
@@ -169,15 +170,15 @@ def _connect_to_site(clusters: ClusterConnections, site: str, tls: Path | None) 
     return clusters.open_cluster(site, tls)
 
 
-def _unfence(cluster: Cluster, standing: Standing, addresses: str, connect: Connect, *, force: bool) -> None:
+def _unfence(cluster: Cluster, role: SiteRole, addresses: str, connect: Connect, *, force: bool) -> None:
     """Make a fenced former primary accept writes again. Without `force`, explain the alternatives instead."""
     from raftstorage.ops.sites.promote import force_promote
 
-    site = find_primary(standing.site, connect).address
+    site = find_primary(role.site, connect).address
     if not force:
         back = (
             f"run `raftstorage follow {shlex.quote(site)} --to {addresses}`, then promote again"
-            if cluster.read_point() <= standing.common
+            if cluster.read_point() <= role.common
             else "save the commits that only this cluster has (see `raftstorage status`), replicate to an "
             "empty cluster, and promote that cluster"
         )
@@ -242,11 +243,11 @@ def _promote_secondary(
         return
     # A fenced primary must be reported even if this cluster does not respond either.
     is_fenced = isinstance(failure, CatchUpFailed)
-    standing = Standing() if is_fenced else admin.get_site_role(cluster)
+    role = SiteRole() if is_fenced else admin.get_site_role(cluster)
     state = FillState(NO_POSITION) if is_fenced else read_fill_state(cluster)
-    decision = decide_promotion(failure, standing, state, following, takeover, force=force, gone=gone)
+    decision = decide_promotion(failure, role, state, following, takeover, force=force, gone=gone)
     primary = FoundSite(site)
-    if isinstance(failure, NotPrimary) and standing.following:
+    if isinstance(failure, NotPrimary) and role.following:
         primary = FoundSite(failure.next_site, is_trusted=failure.is_trusted)
         if connect and primary.is_trusted:
             primary = find_primary(primary.address, connect)
@@ -254,7 +255,7 @@ def _promote_secondary(
             site = primary.address
     match decision:
         case Decision.PROMOTED:
-            echo(_format_switchover(site, standing.common))
+            echo(_format_switchover(site, role.common))
         case Decision.FAIL_OVER | Decision.FAIL_OVER_FROM_OTHER:
             is_source = decision is Decision.FAIL_OVER
             _force_failover(cluster, other, site, takeover, following, gone=gone, is_source=is_source)
@@ -286,7 +287,7 @@ def _promote_secondary(
             raise CommandError(_format_empty_error(site, failure), EXIT_NO_RESPONSE)
         case Decision.UNCONFIRMED:
             last = state.position.last_tid
-            raise CommandError(_format_unfenced_error(site, last, standing, failure), EXIT_NO_RESPONSE)
+            raise CommandError(_format_unfenced_error(site, last, role, failure), EXIT_NO_RESPONSE)
 
 
 def _format_switchover(site: str, last: bytes) -> str:
@@ -309,16 +310,16 @@ def _force_failover(
     """Promote by force. `is_source` is False if `site` is not the site that this cluster replicates from."""
     from raftstorage.ops.sites.promote import force_promote
 
-    standing = force_promote(cluster, takeover, site, following)
-    if standing.common == Z64:
+    role = force_promote(cluster, takeover, site, following)
+    if role.common == Z64:
         echo(f"this cluster accepts writes, but is empty: nothing was replicated from {_describe_site(site)}")
     else:
         echo(
             f"this cluster accepts writes, and has the transactions of {_describe_site(site)} up to "
-            f"{_describe_tid(standing.common)}"
+            f"{_describe_tid(role.common)}"
         )
     if gone:
-        _fence_old_primary(cluster, other, site, standing, gone=True)
+        _fence_old_primary(cluster, other, site, role, gone=True)
     elif is_source or is_backup(site):
         echo(f"The old primary site may still accept writes. {_format_fencing_advice(site)}")
     else:
@@ -326,17 +327,17 @@ def _force_failover(
 
 
 def _fence_old_primary(
-    cluster: Cluster, other: ConnectToOtherSite, site: str, standing: Standing, *, gone: bool
+    cluster: Cluster, other: ConnectToOtherSite, site: str, role: SiteRole, *, gone: bool
 ) -> None:
     """Fence the old primary site after a forced failover, or with `gone` record that it will never run again."""
     from raftstorage.ops.sites.replicator import fence_old_primary
 
     if gone:
-        set_site_role(cluster, Stand(told=standing.takeover))
+        set_site_role(cluster, Stand(told=role.takeover))
         echo(f"{_describe_site(site)} will not be fenced: make sure that it never runs again")
         return
     try:
-        fence_old_primary(other(), cluster, standing)
+        fence_old_primary(other(), cluster, role)
     except NotPrimary as error:
         raise CommandError(
             f"cannot fence the old primary site: {error}, which may also accept writes. To fence that site, "
@@ -391,10 +392,10 @@ def _describe_site(site: str) -> str:
     return f"the site of {site}" if is_backup(site) else site
 
 
-def _format_unfenced_error(site: str, last: bytes, standing: Standing, error: Exception) -> str:
+def _format_unfenced_error(site: str, last: bytes, role: SiteRole, error: Exception) -> str:
     had = (
-        f", and was last fully caught up at {format_tid_time(seconds_to_tid(standing.complete // 1000))}"
-        if standing.complete
+        f", and was last fully caught up at {format_tid_time(seconds_to_tid(role.complete // 1000))}"
+        if role.complete
         else ""
     )
     return (

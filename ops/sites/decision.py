@@ -9,7 +9,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
-from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import Z64
 
 
@@ -41,7 +41,7 @@ class Decision(Enum):
 
 def decide_promotion(
     failure: ClusterError,
-    role: pb.Standing,
+    role: SiteRole,
     state: FillState,
     following: bytes,
     takeover: bytes,

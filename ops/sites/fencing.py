@@ -18,6 +18,7 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.sites import is_backup
 
 #: The prefix of a fence id that identifies the successor cluster. Older releases use 16 random bytes as the id.
@@ -31,14 +32,14 @@ class NotPrimary(SiteRoleRefused):
     `next_site` is the site that it replicates from or was fenced for. `is_trusted` is False if a tenant chose it.
     """
 
-    def __init__(self, address: str, role: pb.Standing) -> None:
+    def __init__(self, address: str, role: SiteRole) -> None:
         relation = "was fenced for" if role.stopped else "replicates from"
         super().__init__(f"{address} {relation} {role.site}")
         self.next_site = role.site
         self.is_trusted = not role.tenant
 
 
-def describe_distrust(cluster: Cluster, role: pb.Standing) -> str:
+def describe_distrust(cluster: Cluster, role: SiteRole) -> str:
     """Return why a command must not open `role.site` unless the operator names it, or "" if it may.
 
     Any writer of a database can store a location, and the command would open it with the operator's credentials.
@@ -50,7 +51,7 @@ def describe_distrust(cluster: Cluster, role: pb.Standing) -> str:
     return ""
 
 
-def require_switchover_source(site: Cluster, target: Cluster, address: str) -> pb.Standing:
+def require_switchover_source(site: Cluster, target: Cluster, address: str) -> SiteRole:
     """Return the role of `site`. Raise NotPrimary unless it accepts writes or has an unused fence for `target`."""
     role = get_site_role(site)
     if role.following:
@@ -62,14 +63,14 @@ def require_switchover_source(site: Cluster, target: Cluster, address: str) -> p
     return role
 
 
-def fence_after_failover(old: Cluster, new: Cluster, role: pb.Standing) -> None:
+def fence_after_failover(old: Cluster, new: Cluster, role: SiteRole) -> None:
     """Fence `old` for `new`, which was promoted by force and has the given `role`."""
     stop = pb.Stop(takeover=fence_id(new, role.takeover), site=addresses_of(new), common=role.common)
     stop.promoted, stop.packs = role.lineage.promoted, role.packs
     set_site_role(old, pb.Stand(stop=stop))
 
 
-def is_fenced_for(role: pb.Standing, cluster: Cluster) -> bool:
+def is_fenced_for(role: SiteRole, cluster: Cluster) -> bool:
     """Return whether the fenced site with this `role` was fenced for `cluster`."""
     if role.takeover.startswith(_FENCE_ID_MARKER):
         return role.takeover.startswith(_fence_id_prefix(cluster))

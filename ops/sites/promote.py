@@ -17,6 +17,7 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.ops.sites.fencing import addresses_of, fence_id, require_switchover_source
 from raftstorage.ops.sites.replicator import Replicator, subscriber_name
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 
 
 class CatchUpFailed(ClusterError):
@@ -109,7 +110,7 @@ class Switchover:
 
 def _fence_for_switchover(
     site: Cluster, target: Cluster, address: str, takeover: bytes, promoted: int
-) -> pb.Standing:
+) -> SiteRole:
     """Fence `site` for `target`, or reuse the fence that an interrupted switchover has left.
 
     `promoted` is the time of the site's last promotion, as read when the switchover began.
@@ -142,7 +143,7 @@ def new_takeover_id() -> bytes:
     return os.urandom(16)
 
 
-def force_promote(target: Cluster, takeover: bytes = b"", site: str = "", following: bytes = b"") -> pb.Standing:
+def force_promote(target: Cluster, takeover: bytes = b"", site: str = "", following: bytes = b"") -> SiteRole:
     """Make `target` accept writes without contacting the old primary (a forced failover).
 
     `site` gives the addresses at which to fence the old primary later, if they differ from the replication source.

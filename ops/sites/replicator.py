@@ -39,6 +39,7 @@ from raftstorage.proto import EPOCHS_LEVEL, LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS,
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs
+from raftstorage.proto.site_role import SiteRole, encode_progress, get_readable_from, get_replication_error
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import sanitize_text
@@ -91,10 +92,10 @@ class Replicator:
         self._local_node = local_node
         self._connect = connect
         self._name = ""
-        self._role = pb.Standing()  # the target's site role as of `begin`
+        self._role = SiteRole()  # the target's site role as of `begin`
         self._source_description = pb.Follow()  # the source, as last described to the target
         self._last, self._packs = Z64, 0
-        self._whole_from = b""  # the target has no consistent state before this tid
+        self._readable_from = b""  # the target has no consistent state before this tid
         self._position = NO_POSITION  # the source's position as last sent to the target, if it was proven
         self._pack_steps = 0  # the number of pack steps that the target is known to have recorded
         self._was_filling = False  # whether the previous `catch_up` has marked the target as being filled
@@ -167,7 +168,7 @@ class Replicator:
             with suppress(ClusterError):
                 move_subscriptions(target, site.cluster if isinstance(site, ClusterSource) else None)
         self._role = role
-        self._last, self._packs, self._whole_from = last, role.packs, role.whole_from
+        self._last, self._packs, self._readable_from = last, role.packs, get_readable_from(role)
         # the source's packs wait for the target from now on
         site.report_progress(self._name, last, is_caught_up=False)
         if not role.packs and (packed := site.packed_tid(last)):
@@ -176,7 +177,7 @@ class Replicator:
             self.send_update(pb.Stand(pack=pb.PackEvent(after=last, tid=packed, last=True)))
         return role.following
 
-    def _require_same_database(self, role: pb.Standing) -> None:
+    def _require_same_database(self, role: SiteRole) -> None:
         """Raise SiteRoleRefused if the source is another database of the same primary cluster.
 
         Without a common epoch, `Source.check` compares tids, and a joint commit has the same tid in each database.
@@ -188,7 +189,7 @@ class Replicator:
             if origin and origin not in {role.history, *self._target.site.names}:
                 raise SiteRoleRefused(f"cannot replicate from {self._address}: it holds a different database")
 
-    def _require_switch_allowed(self, role: pb.Standing) -> None:
+    def _require_switch_allowed(self, role: SiteRole) -> None:
         """Raise SiteRoleRefused unless this replicator may replace the source in `role` with its own."""
         was_replaced = self._source_description.history not in ("", role.history)
         if was_replaced and not self._source.is_primary():  # otherwise two replicators would switch back and forth
@@ -229,7 +230,7 @@ class Replicator:
                     self._pack_steps = max(self._pack_steps, event.pack_steps)
                     self._packs = event.number
                 case GapAhead(end):
-                    self.send_update(pb.Stand(reached=pb.Reached(whole_from=end, is_gap=True)))
+                    self.send_update(pb.Stand(reached=encode_progress(readable_from=end, is_gap=True)))
                 case bytes() as packed:
                     log.warning(
                         "the source was packed before this site caught up: this site cannot be read at "
@@ -237,12 +238,13 @@ class Replicator:
                         format_tid_time(packed),
                     )
                     self._include_latest_packs(has_packs=True)
-                    self._record_progress(whole_from=packed)
-                    self._whole_from = max(self._whole_from, packed)
+                    self._record_progress(readable_from=packed)
+                    self._readable_from = max(self._readable_from, packed)
             over = batch.is_exhausted
             if not over and time.monotonic() - self._reported_at >= REPORT_INTERVAL_SECONDS:
                 self._report_progress(0.0)
-        if self._last < self._whole_from == point:  # The pack has removed the source's last transaction entirely.
+        if self._last < self._readable_from == point:
+            # The pack has removed the source's last transaction entirely.
             empty = CommittedTransaction(pb.CommittedTransaction(tid=point, status=b"p"))
             self._restore(iter([empty]))
         # The source may have discarded the events of some packs.
@@ -258,7 +260,7 @@ class Replicator:
 
     def _has_inherited_copy(self) -> bool:
         """Return whether the target has recorded its source's unfinished copy, and must be able to `end-copy`."""
-        return self._source.outlives_site and get_site_role(self._target).trouble == UNFINISHED_COPY
+        return self._source.outlives_site and get_replication_error(get_site_role(self._target)) == UNFINISHED_COPY
 
     @property
     def is_source_filling(self) -> bool:
@@ -306,15 +308,15 @@ class Replicator:
         self._record_progress(
             complete=int(complete * 1000),
             behind=self._source.count_lag(self._last),
-            trouble=self._source.describe_problem() or self.describe_site_problem(),
+            error=self._source.describe_problem() or self.describe_site_problem(),
         )
         self._source.report_progress(self._name, self._last, is_caught_up=bool(complete))
         self._reported_at = time.monotonic()
 
     def _record_progress(
-        self, complete: int = 0, behind: int = 0, whole_from: bytes = b"", trouble: str = ""
+        self, complete: int = 0, behind: int = 0, readable_from: bytes = b"", error: str = ""
     ) -> None:
-        update = pb.Reached(complete=complete, behind=behind, whole_from=whole_from, trouble=trouble)
+        update = encode_progress(complete=complete, behind=behind, readable_from=readable_from, error=error)
         self.send_update(pb.Stand(reached=update))
 
     def send_update(self, update: pb.Stand) -> None:
@@ -366,8 +368,8 @@ class Replicator:
         bug = None if isinstance(error, EXPECTED_ERRORS) else error
         log.warning("replication failed, will retry: %s", error, exc_info=bug)
         with suppress(*EXPECTED_ERRORS):
-            trouble = sanitize_text(str(error), MAX_SITE_ERROR_CHARS)
-            self._record_progress(behind=self._source.count_lag(self._last), trouble=trouble)
+            message = sanitize_text(str(error), MAX_SITE_ERROR_CHARS)
+            self._record_progress(behind=self._source.count_lag(self._last), error=message)
 
     def _is_outdated(self) -> bool:
         """Return whether `begin` must run again.
@@ -400,7 +402,7 @@ def reserve_as_secondary(target: Cluster, address: str) -> None:
     """
     if (
         target.supports_level(LINEAGE_LEVEL)
-        and not target.site.leader.HasField("standing")
+        and not target.site.has_role
         and target.read_point() == Z64
         and not any(each.name.startswith(SITE_SUBSCRIBER_PREFIX) for each in list_subscriptions(target))
     ):
@@ -429,7 +431,7 @@ def subscriber_name(target: Cluster) -> str:
     return f"{SITE_SUBSCRIBER_PREFIX}{target.cluster_id[:8]}"
 
 
-def fence_old_primary(site: Cluster, target: Cluster, role: pb.Standing) -> None:
+def fence_old_primary(site: Cluster, target: Cluster, role: SiteRole) -> None:
     """Fence the old primary `site` after `target` was promoted by force.
 
     Raises SiteRoleRefused if that is not allowed, for example because the site has been promoted again, or because

@@ -41,6 +41,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.periods import Periods
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64, next_tid
 
@@ -100,18 +101,18 @@ class Source(ABC):
     outlives_site = False
 
     @abstractmethod
-    def describe(self, role: pb.Standing) -> pb.Follow:
+    def describe(self, role: SiteRole) -> pb.Follow:
         """Return a `Follow` message that identifies the source, without its addresses and the replication id."""
 
     @abstractmethod
-    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
+    def check(self, role: SiteRole, copy: Position, address: str) -> Position:
         """Raise SiteRoleRefused unless a cluster with this `role`, at `copy`, is an earlier state of the source.
 
         Returns the source's position, or NO_POSITION if the cluster continues without proof, as it would under an
         older release.
         """
 
-    def is_new_source(self, role: pb.Standing) -> bool:
+    def is_new_source(self, role: SiteRole) -> bool:
         """Return whether a secondary site with this `role` has so far replicated from another cluster."""
         return role.history not in ("", self.describe(role).history)
 
@@ -189,11 +190,11 @@ class ClusterSource(Source):
         self._pending_tids.append(tid)
         self.on_commit()
 
-    def describe(self, role: pb.Standing) -> pb.Follow:
+    def describe(self, role: SiteRole) -> pb.Follow:
         site = self.cluster.site
         return pb.Follow(history=self.cluster.history, origin=site.origin, promoted=site.generation)
 
-    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
+    def check(self, role: SiteRole, copy: Position, address: str) -> Position:
         site, epoch = self.cluster, self.cluster.invalidations.accepted_epoch
         # wait for the feature level, which a new cluster does not have yet
         site.supports_level(SUBSCRIPTIONS_LEVEL)
@@ -228,7 +229,7 @@ class ClusterSource(Source):
         self._rollback_epoch = epoch
         return position if ancestry is Ancestry.ANCESTOR else NO_POSITION
 
-    def _check_switch(self, role: pb.Standing, last: bytes, address: str) -> None:
+    def _check_switch(self, role: SiteRole, last: bytes, address: str) -> None:
         """Raise SiteRoleRefused if this site cannot replace the source in `role`."""
         site = self.cluster.site
         if site.generation < role.lineage.other:
@@ -243,7 +244,7 @@ class ClusterSource(Source):
                 f"so objects that {address} still uses may be missing here. {_DIVERGED}"
             )
 
-    def _is_descendant(self, role: pb.Standing, last: bytes) -> bool:
+    def _is_descendant(self, role: SiteRole, last: bytes) -> bool:
         """Return whether the record of promotions says that this site received transaction `last`."""
         site = self.cluster.site
         if role.stopped:  # after a forced promotion, the fence itself records where the sites diverged
@@ -252,7 +253,7 @@ class ClusterSource(Source):
             return True
         return site.accepts_writes and site.lineage.other == role.lineage.other and last <= site.role.common
 
-    def is_new_source(self, role: pb.Standing) -> bool:
+    def is_new_source(self, role: SiteRole) -> bool:
         return role.history not in ("", self.cluster.history, *self.cluster.site.timeline_ids)
 
     def keeps_garbage(self) -> bool:
@@ -364,14 +365,14 @@ class BackupSource(Source):
             self._archive = archive
         return self._archive
 
-    def describe(self, role: pb.Standing) -> pb.Follow:
+    def describe(self, role: SiteRole) -> pb.Follow:
         manifest, known = self._open_archive().manifest, role.lineage
         return pb.Follow(history=manifest.history, origin=manifest.origin or known.origin, promoted=known.other)
 
     def is_named(self) -> bool:
         return bool(self._open_archive().manifest.name)
 
-    def check(self, role: pb.Standing, copy: Position, address: str) -> Position:
+    def check(self, role: SiteRole, copy: Position, address: str) -> Position:
         self._archive = None  # reopen: a new backup of the same database may have been started there
         archive = self._open_archive()
         manifest = archive.manifest

@@ -24,6 +24,7 @@ from raftstorage.proto import (
     SUBSCRIPTIONS_LEVEL,
 )
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
 
@@ -133,12 +134,12 @@ class SiteRoleRefused(ClusterError):
     """The cluster refused to change its site role. The message gives the reason."""
 
 
-def get_site_role(cluster: Cluster, level: int = SITES_LEVEL) -> pb.Standing:
+def get_site_role(cluster: Cluster, level: int = SITES_LEVEL) -> SiteRole:
     """Return the cluster's site role as recorded in its log. Raises the errors of `set_site_role`."""
     return set_site_role(cluster, pb.Stand(), level)  # an empty request changes nothing
 
 
-def set_site_role(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> pb.Standing:
+def set_site_role(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> SiteRole:
     """Change the cluster's site role, and return the role as recorded in its log.
 
     Raises SiteRoleRefused if the cluster refuses the change, and the errors of `Cluster.call_leader`.
@@ -146,7 +147,7 @@ def set_site_role(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL)
     if not cluster.supports_level(level):
         raise SiteRoleRefused("a node is too old to support replication between sites: upgrade all nodes")
     try:
-        return cluster.call_leader(Call("stand", request))[0].standing
+        return cluster.call_leader(Call("stand", request))[0].standing  # the protocol's name for the site role
     except RequestRefused as refused:
         raise SiteRoleRefused(refused.failure.message) from refused
 
@@ -261,7 +262,7 @@ def list_subscriptions(cluster: Cluster) -> list[Subscription]:
     ]
 
 
-def get_clock_and_site_role(cluster: Cluster) -> tuple[float, pb.Standing]:
+def get_clock_and_site_role(cluster: Cluster) -> tuple[float, SiteRole]:
     """Return the leader's clock in seconds since 1970, and the site's role and replication progress.
 
     An older leader reports neither. The time is then that of the latest subscriber report (0.0 if there is none),
@@ -271,7 +272,7 @@ def get_clock_and_site_role(cluster: Cluster) -> tuple[float, pb.Standing]:
         return 0.0, cluster.site.role
     found = cluster.call_leader(Call("list_subscriptions", pb.ListSubscriptions()))[0].subscriptions
     if found.clock:
-        return found.clock / 1000, found.standing
+        return found.clock / 1000, found.standing  # the protocol's name for the site role
     return max((each.time for each in found.subscriptions), default=0) / 1000, cluster.site.role
 
 

@@ -337,7 +337,7 @@ class Replicas:
 
         Such a cluster is a new or replacement site that is about to replicate from the other site.
         """
-        is_new = self.site is not None and not self.site.leader.HasField("standing")
+        is_new = self.site is not None and not self.site.has_role
         return is_new and not self._started and bool(self.table.connected()) and self.max_applied_tid() == Z64
 
     def _switch_site(self, other: OtherSite, theirs: Site) -> None:

@@ -25,6 +25,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
+from raftstorage.proto.site_role import SiteRole, get_readable_from, get_replication_error
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 
 #: Maximum length of a site's address list, in characters.
@@ -50,11 +51,12 @@ class Sites:
         """Load the site role from a newly opened store."""
         sealed = self._state.store.get("meta", SITE_ROLE_KEY)
         self._set_role(
-            pb.Standing() if sealed is None else pb.Standing.FromString(unseal("meta", SITE_ROLE_KEY, sealed))
+            SiteRole() if sealed is None else SiteRole.FromString(unseal("meta", SITE_ROLE_KEY, sealed))
         )
 
-    def _set_role(self, role: pb.Standing) -> None:
-        self._state.site_role, self.readable_from, self.is_standalone = role, role.whole_from, not role.site
+    def _set_role(self, role: SiteRole) -> None:
+        readable_from = get_readable_from(role)
+        self._state.site_role, self.readable_from, self.is_standalone = role, readable_from, not role.site
 
     @property
     def is_readable(self) -> bool:
@@ -107,13 +109,13 @@ class Sites:
 
     def record_missing_id(self, tid: bytes, changes: list[Change]) -> None:
         if self._state.site_role.HasField("lineage"):
-            role = pb.Standing()
+            role = SiteRole()
             role.CopyFrom(self._state.site_role)
             role.lineage.without_ids = tid
             self._store_role(role, changes)
 
     def apply_site_command(self, index: int, command: pb.StandCommand, changes: list[Change]) -> ApplyResult:
-        request, role = command.stand, pb.Standing()
+        request, role = command.stand, SiteRole()
         role.CopyFrom(self._state.site_role)
         outcome = ApplyResult(index, pack=self._state.pack)
         kind = request.WhichOneof("news")
@@ -170,22 +172,22 @@ class Sites:
         else:
             role.complete = max(role.complete, request.reached.complete)
             role.behind = request.reached.behind
-            if request.reached.whole_from > self._state.last_tid and self._state.supports_level(GAPS_LEVEL):
+            readable_from, error = get_readable_from(request.reached), get_replication_error(request.reached)
+            if readable_from > self._state.last_tid and self._state.supports_level(GAPS_LEVEL):
                 has_pending_pack = not (self.is_readable or role.is_gap)
                 role.is_gap = request.reached.is_gap and not has_pending_pack
-            role.whole_from = max(role.whole_from, request.reached.whole_from)
-            role.trouble = (
-                request.reached.trouble[:MAX_SITE_ERROR_CHARS] if self._state.supports_level(LINEAGE_LEVEL) else ""
-            )
+            # The stored role has the protocol's names for these two fields.
+            role.whole_from = max(role.whole_from, readable_from)
+            role.trouble = error[:MAX_SITE_ERROR_CHARS] if self._state.supports_level(LINEAGE_LEVEL) else ""
         role.heard = command.stamp
         self._store_role(role, changes)
         return outcome
 
-    def _store_role(self, role: pb.Standing, changes: list[Change]) -> None:
+    def _store_role(self, role: SiteRole, changes: list[Change]) -> None:
         self._set_role(role)
         changes.append(("meta", SITE_ROLE_KEY, seal(role.SerializeToString(deterministic=True))))
 
-    def _follow(self, request: pb.Follow, role: pb.Standing) -> str:
+    def _follow(self, request: pb.Follow, role: SiteRole) -> str:
         """Update `role` to replicate from another site. Returns the reason for a rejection, or "" on success."""
         if len(request.following) != 16 or not 0 < len(request.site) <= MAX_SITE_ADDRESS_LENGTH:
             return "invalid follow request: the replication id or the site address is missing or malformed"
@@ -219,7 +221,7 @@ class Sites:
         role.site, role.history = request.site, request.history
         return ""
 
-    def _open(self, request: pb.Open, role: pb.Standing) -> str:
+    def _open(self, request: pb.Open, role: SiteRole) -> str:
         """Update `role` to accept writes. Returns the reason for a rejection, or "" on success."""
         if not role.following and not role.stopped:
             return "" if request.takeover in (b"", role.takeover) else "the cluster already accepts writes"
@@ -239,10 +241,10 @@ class Sites:
         takeover = request.takeover or role.takeover
         common = role.common if role.stopped else self._state.last_tid
         packs = role.packs if site and self._state.supports_level(LINEAGE_LEVEL) else 0
-        role.CopyFrom(pb.Standing(site=site, takeover=takeover, common=common, packs=packs))
+        role.CopyFrom(SiteRole(site=site, takeover=takeover, common=common, packs=packs))
         return ""
 
-    def _stop(self, request: pb.Stop, role: pb.Standing) -> str:
+    def _stop(self, request: pb.Stop, role: SiteRole) -> str:
         """Update `role` to fence this site. Returns the reason for a rejection, or "" on success."""
         if len(request.takeover) != 16 or not 0 < len(request.site) <= MAX_SITE_ADDRESS_LENGTH:
             return "invalid fence request: the takeover id or the site address is missing or malformed"
@@ -267,13 +269,13 @@ class Sites:
             return "stale fence request: the cluster was reopened for writes after this takeover"
         elif self._state.is_filling and not request.common:  # the other site could not be promoted
             return "cannot fence the cluster: the database is being filled by an import or restore"
-        stopped = pb.Standing(site=request.site, stopped=True, takeover=request.takeover, common=common)
+        stopped = SiteRole(site=request.site, stopped=True, takeover=request.takeover, common=common)
         stopped.packs = packs if has_lineage else 0
         role.CopyFrom(stopped)
         return ""
 
-    def _next_tenant(self, command: pb.StandCommand, role: pb.Standing) -> str:
-        """Return `Standing.tenant` for the new `role`: the latest caller that named the other site decides."""
+    def _next_tenant(self, command: pb.StandCommand, role: SiteRole) -> str:
+        """Return `SiteRole.tenant` for the new `role`: the latest caller that named the other site decides."""
         if not role.site:
             return ""
         is_named = role.site in (command.stand.follow.site, command.stand.stop.site)

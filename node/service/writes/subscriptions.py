@@ -40,6 +40,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.auth import has_role
 from raftstorage.proto.periods import decode_periods, merge_periods
+from raftstorage.proto.site_role import get_readable_from, get_replication_error
 from raftstorage.proto.tids import MAX_CLIENT_TID, MAX_CLOCK_SKEW_SECONDS, tid_to_seconds
 from raftstorage.proto.util.text import sanitize_text
 
@@ -75,15 +76,15 @@ def site_status(engine: Engine) -> Followed | None:
     site_role = engine.site_role
     if not site_role.site:
         return None
-    return Followed(
+    return Followed(  # proto/site_role.py explains the protocol's field names
         stopped=site_role.stopped,
         common=_reportable_tid(site_role.common),
         untold=not (site_role.stopped or site_role.following),
         site=sanitize_text(site_role.site, MAX_SITE_ADDRESS_LENGTH),
         complete=last_caught_up_at(engine),
         behind=site_role.behind,
-        trouble=sanitize_text(site_role.trouble, MAX_SITE_ERROR_CHARS),
-        whole_from=b"" if engine.sites.is_readable else _reportable_tid(site_role.whole_from),
+        trouble=sanitize_text(get_replication_error(site_role), MAX_SITE_ERROR_CHARS),
+        whole_from=b"" if engine.sites.is_readable else _reportable_tid(get_readable_from(site_role)),
     )
 
 
@@ -254,6 +255,7 @@ class SubscriptionHandlers:
     def _subscriptions_event(self, caller: Caller) -> pb.Event:
         engine = self._driver.engine
         found = [redact(each, caller) for each in engine.subscriptions.by_name.values()]
+        # `standing` is the protocol's name for the site role.
         reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
         for each in reply.subscriptions:
             each.ClearField("owner")  # the names of other callers are not for tenants
@@ -263,7 +265,7 @@ class SubscriptionHandlers:
         return pb.Event(pack=self._driver.engine.packs.pack_state())
 
     def _site_role_event(self, tenant: str) -> pb.Event:
-        event = pb.Event(standing=self._driver.engine.site_role)
+        event = pb.Event(standing=self._driver.engine.site_role)  # the protocol's name for the site role
         if tenant and event.standing.tenant == tenant:
             event.standing.tenant = ""
         return event

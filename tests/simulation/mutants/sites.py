@@ -18,6 +18,7 @@ from raftstorage.node.engine.types import ApplyResult
 from raftstorage.ops.sites import fencing, promote, sources
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 
 
 def _alters_site_command(kind: str, change: Callable[[Any], object]) -> AbstractContextManager[object]:
@@ -122,7 +123,7 @@ def fences_a_site_for_a_second_successor() -> Iterator[None]:
         stop = pb.Stop(takeover=takeover, site=fencing.addresses_of(target), promoted=promoted + 1)
         return set_site_role(site, pb.Stand(stop=stop))
 
-    def stop(self: Sites, request: pb.Stop, role: pb.Standing) -> Any:
+    def stop(self: Sites, request: pb.Stop, role: SiteRole) -> Any:
         role.site = request.site if role.stopped else role.site
         return original_stop(self, request, role)
 

@@ -10,6 +10,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.types import Pack, PackedError, ScanPosition, append_page
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole, get_readable_from
 from raftstorage.proto.tids import Z64, next_tid
 
 from tests.simulation.records import referenced_oids
@@ -59,7 +60,7 @@ class SiteState:
 
     name: str
     last: DatabaseState
-    role: pb.Standing = field(default_factory=pb.Standing)
+    role: SiteRole = field(default_factory=SiteRole)
     pack: Pack = field(default_factory=Pack)
     collected_after: DatabaseState | None = None  # its last transaction when a pack last removed garbage
     readable: bool = True
@@ -149,11 +150,11 @@ class Oracle:
         if db_state is None or not is_known or not db_state.descends_from(site_state.last):
             raise Violation(f"replicates {tid}, which is not in another site's history")
         assert db_state.previous is not None
-        if db_state.previous is not site_state.last and db_state.previous.tid > site_state.role.whole_from:
+        if db_state.previous is not site_state.last and db_state.previous.tid > get_readable_from(site_state.role):
             raise Violation(f"has {tid}, but is missing {db_state.previous.tid.hex()}")
         fits = (
             records.items() <= db_state.records.items()
-            if found.tid <= site_state.role.whole_from
+            if found.tid <= get_readable_from(site_state.role)
             else records == db_state.records
         )
         if not fits or (records and found.description != db_state.transaction_id):
@@ -177,9 +178,9 @@ class Oracle:
             elif (found.serial, found.data) != expected[:2]:
                 raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at {site_state.last.tid.hex()}")
 
-    def _check_role_change(self, site_state: SiteState, others: list[SiteState], now: pb.Standing) -> None:
+    def _check_role_change(self, site_state: SiteState, others: list[SiteState], now: SiteRole) -> None:
         before, site_state.role = site_state.role, now
-        site_state.missed |= bool(now.whole_from)
+        site_state.missed |= bool(get_readable_from(now))
         if _role(now) != _role(before):
             self._world.log(f"-- site {site_state.name} {_role(now)} at {site_state.last.tid.hex()}")
         if now.stopped and not before.stopped:
@@ -217,7 +218,7 @@ def _check_earlier(db_state: DatabaseState, engine: Engine) -> None:
             raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at the earlier {db_state.tid.hex()}")
 
 
-def _role(site_role: pb.Standing) -> str:
+def _role(site_role: SiteRole) -> str:
     if site_role.following or site_role.stopped:
         return "follows" if site_role.following else "is fenced"
     return "accepts writes, and the old primary is not fenced" if site_role.site else "takes writes"

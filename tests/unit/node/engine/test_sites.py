@@ -11,6 +11,7 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
@@ -63,7 +64,7 @@ def test_only_an_empty_cluster_can_become_a_secondary() -> None:
 def test_follow_requires_a_replication_id_and_addresses(fields: dict[str, Any]) -> None:
     engine = MemoryEngine()
     assert follow(engine, **fields).rejection
-    assert engine.site_role == pb.Standing()
+    assert engine.site_role == SiteRole()
 
 
 def test_replication_id_is_kept_when_addresses_change() -> None:

@@ -9,14 +9,14 @@ from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion, d
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
-from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import Z64
 
 MINE, OTHER, TID = b"m" * 16, b"o" * 16, b"t" * 8
-FAILURES = [ClientDisconnected(), SwitchRefused(), NotPrimary("a:1", pb.Standing()), SourceFilling()]
+FAILURES = [ClientDisconnected(), SwitchRefused(), NotPrimary("a:1", SiteRole()), SourceFilling()]
 DATA, EMPTY, FILLING = FillState(Position(TID)), FillState(Position(Z64)), FillState(Position(TID), TID)
-FOLLOWING = pb.Standing(following=MINE)
+FOLLOWING = SiteRole(following=MINE)
 REFUSED = "UNCONFIRMED SWITCH_REFUSED NOT_PRIMARY FILLING"
 FORCED = "FAIL_OVER FAIL_OVER_FROM_OTHER FAIL_OVER_FROM_OTHER FILLING"
 
@@ -31,12 +31,12 @@ TABLE = [
     (FOLLOWING, EMPTY, "", "EMPTY SWITCH_REFUSED NOT_PRIMARY FILLING"),
     (FOLLOWING, EMPTY, "force", "EMPTY EMPTY EMPTY FILLING"),
     (FOLLOWING, EMPTY, "force gone", FORCED),
-    (pb.Standing(following=MINE, complete=1), EMPTY, "", REFUSED),
-    (pb.Standing(following=MINE, complete=1), EMPTY, "force", FORCED),
-    (pb.Standing(following=OTHER), DATA, "force", "SUPERSEDED"),
-    (pb.Standing(stopped=True), DATA, "force", "SUPERSEDED"),
-    (pb.Standing(takeover=MINE), DATA, "", "PROMOTED"),
-    (pb.Standing(takeover=OTHER), DATA, "force", "PROMOTED_BY_OTHER"),
+    (SiteRole(following=MINE, complete=1), EMPTY, "", REFUSED),
+    (SiteRole(following=MINE, complete=1), EMPTY, "force", FORCED),
+    (SiteRole(following=OTHER), DATA, "force", "SUPERSEDED"),
+    (SiteRole(stopped=True), DATA, "force", "SUPERSEDED"),
+    (SiteRole(takeover=MINE), DATA, "", "PROMOTED"),
+    (SiteRole(takeover=OTHER), DATA, "force", "PROMOTED_BY_OTHER"),
 ]
 
 

@@ -18,6 +18,7 @@ from raftstorage.ops.sites.promote import CatchUpFailed, force_promote, new_take
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary, reserve_as_secondary
 from raftstorage.proto import SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 from ZODB.POSException import ReadOnlyError
 from ZODB.utils import z64
 
@@ -275,7 +276,7 @@ def test_stalled_command_does_not_undo_a_later_switchover(
     follower.begin()
     follower.catch_up(refresh=True)
 
-    def set_role_late(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> pb.Standing:
+    def set_role_late(cluster: Cluster, request: pb.Stand, level: int = SITES_LEVEL) -> SiteRole:
         if request.WhichOneof("news") == stalls_at:
             monkeypatch.undo()
             switch_over(site, secondary, "there:1", new_takeover_id())
@@ -300,7 +301,7 @@ def test_stalled_command_does_not_fence_a_site_that_was_promoted_again(
     (site, secondary), (primary_storage, _) = sites, storages
     serial = commit(primary_storage, {z64: (z64, b"1")})
 
-    def set_role_late(cluster: Cluster, request: pb.Stand) -> pb.Standing:
+    def set_role_late(cluster: Cluster, request: pb.Stand) -> SiteRole:
         monkeypatch.undo()
         with pytest.MonkeyPatch.context() as patched, pytest.raises(CatchUpFailed):
             fail_catch_up(patched, 1)
