@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import typer
-from raftstorage.client.cluster.calls.catalog import Catalog, CatalogRefused
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.client.errors import ClientDisconnected, ClusterError, EmbeddedError
 from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import CONNECT_TIMEOUT_SECONDS, open_cluster

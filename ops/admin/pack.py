@@ -10,9 +10,9 @@ from typing import Any
 from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.client.cluster.calls.times import report_cutoff
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.addresses import split_location
 from raftstorage.ops.connect.clusters import open_cluster

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.calls.catalog import Catalog, CatalogRefused, list_all_databases
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused, list_all_databases
 from raftstorage.client.errors import AccessDenied, NoSuchDatabase
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.site_role import has_unfenced_source

@@ -10,8 +10,8 @@ from itertools import groupby
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.filling import begin_filling
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.errors import InvalidRequest, RecordTooLarge
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader

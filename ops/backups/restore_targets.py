@@ -14,7 +14,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
 from raftstorage.ops.backups.restore import build_directory, restore_into

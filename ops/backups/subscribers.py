@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstorage.client.cluster.calls.admin import list_subscriptions
-from raftstorage.client.cluster.calls.catalog import Catalog, CatalogRefused
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import is_embedded, join_database, split_database

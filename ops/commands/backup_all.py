@@ -15,7 +15,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.set_index import Member
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog, CatalogRefused
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.admin.databases import Outcome, require_whole_cluster

@@ -6,8 +6,8 @@ import time
 from typing import Annotated, Any
 
 import typer
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.gc_marker import is_or_was_marked
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
 from raftstorage.node.diagnostics.status import describe_no_reply

@@ -17,8 +17,8 @@ from raftstorage.client import ClusterError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import admin
 from raftstorage.client.cluster.calls.admin import SiteRoleRefused, set_site_role
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.filling import FillState, read_fill_state
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.admin.databases import require_whole_cluster

@@ -223,7 +223,7 @@ def _is_storage_error(error: Exception) -> bool:
 
 def _format_error(error: Exception) -> str:
     from raftstorage.client.backup.stores import BackupError
-    from raftstorage.client.cluster.calls.catalog import CatalogRefused
+    from raftstorage.client.cluster.catalog import CatalogRefused
     from raftstorage.client.errors import NoSuchDatabase
 
     is_self_explanatory = isinstance(error, BackupError | CatalogRefused | NoSuchDatabase)

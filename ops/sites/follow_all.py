@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases

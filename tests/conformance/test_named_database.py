@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import ZODB
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import DATABASES_LEVEL
 from ZODB.blob import Blob

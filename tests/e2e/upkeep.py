@@ -27,7 +27,7 @@ from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore import restore_into
 from raftstorage.ops.local import LocalCluster, free_ports

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 import yaml
 from raftstorage.client import ClientDisconnected
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.proto.transport.tls import client_access
 
 from tests.kubernetes import manual

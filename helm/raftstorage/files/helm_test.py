@@ -48,9 +48,7 @@ def main(write: str, read: str) -> str:
         reader.sync()  # requires a leader with a quorum
         is_empty = reader.lastTransaction() == z64
     if "/" in read:
-        from raftstorage.client.cluster.calls.catalog import (
-            Catalog,
-        )  # images without named databases do not have it
+        from raftstorage.client.cluster.catalog import Catalog  # images without named databases do not have it
 
         is_empty = all(each.last_tid == z64 for each in Catalog(read).list().databases)
     try:

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 
 NAME = "raftstorage-checks"
 

@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClientDisconnected
 
 POLL_SECONDS = 5

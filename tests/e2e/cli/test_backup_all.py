@@ -14,7 +14,7 @@ import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Unavailable
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups import cluster_restore, restore, set_job
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore import restore_transactions

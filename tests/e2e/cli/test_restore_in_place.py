@@ -12,7 +12,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.calls import gc_marker
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.collections import Collection
 from raftstorage.ops.backups import in_place
 from raftstorage.ops.cli import app

@@ -23,7 +23,7 @@ from persistent.mapping import PersistentMapping
 from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster, free_ports
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob

@@ -18,7 +18,7 @@ import pytest
 import raftstorage.client
 import raftstorage.node.service.server  # registers the descriptors of all services
 from google.protobuf import descriptor_pool
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.catalog import COMMANDS
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.proto import storage_pb2 as pb

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import ZODB.config
 from raftstorage.client import ClientStorage, NoSuchDatabase
-from raftstorage.client.cluster.calls.catalog import Catalog, CatalogRefused
+from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.proto import DATABASES_LEVEL
 
 from tests.e2e.membership import SECONDS

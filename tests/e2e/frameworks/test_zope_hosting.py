@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster
 
 from tests.e2e.zope_editors import Editors, add_page, shown

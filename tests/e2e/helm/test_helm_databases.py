@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import typer.main
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.cli import app
 from raftstorage.ops.drills.kubernetes import parse_target
 from raftstorage.ops.local import LocalCluster

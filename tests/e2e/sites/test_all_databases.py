@@ -13,7 +13,7 @@ import pytest
 import ZODB
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.local import LocalCluster, free_ports

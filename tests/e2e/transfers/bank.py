@@ -12,7 +12,7 @@ from pathlib import Path
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster
 
 from tests.e2e.transfers.teller import ACCOUNTS, KILL_POINTS, LARGE_BYTES, NAMES, open_databases

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database, restore_databases

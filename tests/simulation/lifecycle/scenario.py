@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 
 from tests.simulation.lifecycle.site import Site
 from tests.simulation.lifecycle.steps import Steps

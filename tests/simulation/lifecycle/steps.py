@@ -17,7 +17,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster.calls import admin, gc_marker
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.backups.adoption import adopt_backups

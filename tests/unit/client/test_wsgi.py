@@ -10,7 +10,7 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit.reservations import holds_reservation
 from ZODB.POSException import ConflictError
 

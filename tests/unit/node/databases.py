@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import ZODB
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.proto import PROTOCOL_VERSION, admin_pb2_grpc, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import CommandAccess

@@ -17,7 +17,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, NoSuchDatabase, WrongCluster
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import CatalogRefused
+from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.node.replica.admission import AdmissionLimits, Amount
 from raftstorage.node.replica.driver import Driver
 from raftstorage.proto import admin_pb2

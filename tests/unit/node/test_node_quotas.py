@@ -12,7 +12,7 @@ import raftstorage.client
 import ZODB
 from persistent.list import PersistentList
 from raftstorage.client import CommitOutcomeUnknown, QuotaExceeded
-from raftstorage.client.cluster.calls.catalog import CatalogRefused
+from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.node.diagnostics.refusals import MIN_MARGIN_BYTES
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.writes.quota import is_exempt

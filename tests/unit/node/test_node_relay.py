@@ -17,7 +17,7 @@ import ZODB
 from persistent.list import PersistentList
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.streams import session
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 import pytest
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.cli import app
 from typer.testing import CliRunner
 

@@ -17,7 +17,7 @@ import transaction
 from raftstorage.client import AccessDenied, NoSuchDatabase, QuotaExceeded
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service.requests import REQUESTS
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2 as pb

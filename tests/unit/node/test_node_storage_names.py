@@ -10,7 +10,7 @@ import pytest
 import raftstorage.client
 import ZODB
 from raftstorage.client import AccessDenied, ClientStorage, NoSuchDatabase
-from raftstorage.client.cluster.calls.catalog import CatalogRefused
+from raftstorage.client.cluster.catalog import CatalogRefused
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2
 from raftstorage.proto import storage_pb2 as pb

@@ -18,7 +18,7 @@ import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.diagnostics.delays import check_delays
 from raftstorage.node.node import Node
 from raftstorage.node.service.writes import periods

@@ -9,7 +9,7 @@ import pytest
 import transaction
 import ZODB
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.service.rollback_detection import RollbackDetector
 from raftstorage.proto import storage_pb2 as pb

@@ -17,7 +17,7 @@ from BTrees.Length import Length
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, open_async
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
 from raftstorage.client.storage.commit import waiting_threads
 from raftstorage.client.storage.commit.tpc import SELF_RESOLVING_MODULES

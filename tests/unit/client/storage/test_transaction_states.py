@@ -20,7 +20,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, NoSuchDatabase
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place import restore_in_place
 from raftstorage.ops.backups.writer import back_up

@@ -4,7 +4,7 @@ from contextlib import ExitStack, closing
 
 import ZODB
 from raftstorage.client import ClientStorage
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator
 

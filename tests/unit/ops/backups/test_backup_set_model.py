@@ -18,7 +18,7 @@ from raftstorage.client.backup import cuts
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.cluster.calls import admin
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob

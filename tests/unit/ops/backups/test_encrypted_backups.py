@@ -12,7 +12,7 @@ from raftstorage.client import BackupStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.backup import segment
 from raftstorage.client.backup.stores import DirectoryStore
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups import set_job
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator

@@ -18,7 +18,7 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.history.entries import undo_id
 from raftstorage.ops.backups import in_place, in_place_plan
 from raftstorage.ops.backups.backup_set import RestorePoint

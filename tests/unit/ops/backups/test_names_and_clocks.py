@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.manifest import NoSuchMoment
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.restore_targets import select_all, select_one
 
 from tests.unit.ops.retention_year import HOUR, Site

@@ -15,7 +15,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups import source_site
 from raftstorage.ops.backups.job import BackupJob, open_backup_job
 from raftstorage.ops.cli import app

@@ -8,7 +8,7 @@ from contextlib import closing, nullcontext
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.sites.pairing import SiteCatalog
 
 from tests.support.in_process import Nodes

@@ -8,7 +8,7 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore_targets import _TemporaryNode, restore_to_cluster
 from raftstorage.ops.backups.set_job import BackupSetJob

@@ -9,8 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.history.in_place import RESTORE_MARK
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.backups.verify import verify

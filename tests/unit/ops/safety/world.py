@@ -11,8 +11,8 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import BackupStorage, ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.catalog import Catalog
 from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.connect.clusters import open_cluster

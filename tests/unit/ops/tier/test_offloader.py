@@ -4,7 +4,7 @@ import shutil
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client.cluster.calls.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import BlobDamaged, RequestRefused
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator

@@ -1,4 +1,7 @@
-"""Lists, creates, renames and drops the databases of a cluster, through the nodes' Admin service."""
+"""Lists, creates, renames and drops the databases of a cluster, through the nodes' Admin service.
+
+The scripts in released Helm charts import this module by name, so it must not move.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import call_outside_loop
 
 if TYPE_CHECKING:
-    from ..cluster import Cluster
+    from .cluster import Cluster
 
 #: How long one node may take to respond before the next node is tried.
 ATTEMPT_TIMEOUT_SECONDS = 5.0
