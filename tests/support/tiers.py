@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import subprocess
 import threading
+from contextlib import suppress
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
@@ -37,7 +38,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
-    import matplotlib.font_manager  # noqa: F401 - on a new machine, the first import runs `fc-list`
+    with suppress(ImportError):  # the environment for Python 3.14 has no matplotlib
+        import matplotlib.font_manager  # noqa: F401 - on a new machine, the first import runs `fc-list`
     from raftstorage.node.embedded.node import EmbeddedNode
     from raftstorage.node.node import Node
 
