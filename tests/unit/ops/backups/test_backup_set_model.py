@@ -46,6 +46,7 @@ class Model(ExitStack):
         self.names = {0: "1"}
         self.transfers = []  # (tid, entry, labels)
         self.runs = []  # (time as a tid, names by label)
+        self.released = []  # (time as a tid, label, name) for each name that a rename or a drop has freed
         self._numbers = itertools.count(1)
         self._ledgers = Ledgers({})
         self.callback(lambda: [each.close() for each in self._ledgers.databases.values()])
@@ -57,11 +58,13 @@ class Model(ExitStack):
     def rename(self, label, name):
         self._disconnect(label)
         self.catalog.rename(self.names[label], name)
+        self.released.append((timestamp_tid(time.time()), label, self.names[label]))
         self.names[label] = name
 
     def drop(self, label):
         self._disconnect(label)
-        self.catalog.drop(self.names.pop(label), force=True)
+        self.catalog.drop(self.names[label], force=True)
+        self.released.append((timestamp_tid(time.time()), label, self.names.pop(label)))
 
     def _disconnect(self, label):
         if label in self._ledgers.databases:
@@ -104,6 +107,20 @@ class Model(ExitStack):
         return any(
             name in old.values() and old.get(label) != name for old in before for label, name in after.items()
         )
+
+    def has_unseen_name(self, at):
+        """Return whether a database had a name only between the runs before and after a time."""
+        began, before = [(Z64, {}), *(each for each in self.runs if each[0] < at)][-1]
+        ended = next(run_at for run_at, _ in self.runs if run_at >= at)
+        return any(began < when <= ended and before.get(label) != name for when, label, name in self.released)
+
+    def is_contested(self, at):
+        """Return whether, at a time, a database still had a name that the next run saw on another database."""
+        began, before = [(Z64, {}), *(each for each in self.runs if each[0] < at)][-1]
+        after = next(names for run_at, names in self.runs if run_at >= at)
+        freed = {(label, name) for when, label, name in self.released if began < when <= at}
+        held = {name: label for label, name in before.items() if (label, name) not in freed}
+        return any(held.get(name, label) != label for label, name in after.items())
 
     def read(self, at):
         """Read the ledgers that a restore would get, directly from the backup."""
@@ -154,11 +171,16 @@ def test_every_accepted_time_matches_the_oracle_and_retained_times_are_accepted(
         monday = (clock.now // DAY - (clock.now // DAY + 3) % 7) * DAY
         retained = [monday - 1, monday - 7 * DAY - 1, *(clock.now - rng.uniform(1, 2.9 * DAY) for _ in range(4))]
         for at in [*(timestamp_tid(each) for each in retained if each > begin + 60), model.transfers[-1][0]]:
-            if model.is_ambiguous(at):
-                with pytest.raises(NoSuchMoment, match="another database may have been named"):
-                    model.read(at)
-            else:
-                assert model.read(at) == model.expect(at)
+            try:
+                found, refusal = model.read(at), ""
+            except NoSuchMoment as error:
+                refusal = str(error)
+            if refusal:
+                assert model.is_ambiguous(at) or model.has_unseen_name(at)
+                assert "another database may have been named" in refusal
+            else:  # a recorded rename can prove that the name had passed on before that time
+                assert not model.is_contested(at)
+                assert found == model.expect(at)
         times = [timestamp_tid(rng.uniform(begin + 60, clock.now - 1)) for _ in range(steps)]
         ranges = model.open_set().common_ranges()
         for at in [first, *times, *(tid for tid, _, _ in rng.sample(model.transfers, steps // 2))]:
