@@ -53,11 +53,13 @@ def test_one_failed_node_fails_the_verification(reason: str) -> None:
     assert not result.ok
 
 
-def test_an_unreachable_node_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "UNREACHABLE_SECONDS", 0.1)
+def test_an_unreachable_node_is_dialed_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    dialed, connect = [], module._connect
+    monkeypatch.setattr(module, "_connect", lambda node, access: dialed.append(node) or connect(node, access))
     node = NodeResult(4, "127.0.0.1:1")
     asyncio.run(module._verify_node(node, pb.VerifyRequest(), 3600, None))
     assert "refused" in node.error
+    assert dialed == [node]
 
 
 def test_undo_output_lists_the_changes() -> None:
