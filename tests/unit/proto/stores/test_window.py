@@ -1,0 +1,110 @@
+"""The window of requests: its bounds, its order, and what happens after a failure."""
+
+import threading
+from itertools import count
+
+import pytest
+from raftstorage.proto.stores.window import (
+    MAX_ITEM_BYTES,
+    MAX_WINDOW_BYTES,
+    MAX_WINDOW_ITEMS,
+    MAX_WINDOW_REQUESTS,
+    RequestWindow,
+)
+
+TIMEOUT_SECONDS = 60
+
+
+def test_a_full_window_of_calls_overlaps_and_results_keep_their_order():
+    barrier = threading.Barrier(MAX_WINDOW_REQUESTS, timeout=TIMEOUT_SECONDS)
+
+    def square(number):
+        barrier.wait()
+        return number * number
+
+    numbers = range(3 * MAX_WINDOW_REQUESTS)
+    with RequestWindow() as window:
+        assert list(window.map(square, numbers)) == [(number, number * number) for number in numbers]
+
+
+@pytest.mark.parametrize(
+    ("size", "needs_call", "admitted"),
+    [
+        (1, lambda _: True, MAX_WINDOW_REQUESTS),
+        (MAX_WINDOW_BYTES // 10 + 1, lambda _: True, 10),
+        (100 * MAX_WINDOW_BYTES, lambda _: True, MAX_WINDOW_BYTES // MAX_ITEM_BYTES),
+        (1, lambda number: number % 10 == 0, 10 * (MAX_WINDOW_REQUESTS - 1) + 1),
+        (0, lambda number: number == 0, MAX_WINDOW_ITEMS),
+        (1, lambda _: False, 1),
+    ],
+)
+def test_the_window_reads_ahead_as_far_as_its_bounds(size, needs_call, admitted):
+    source = count()
+    with RequestWindow() as window:
+        next(window.map_where(needs_call, str, source, lambda _: size))
+    assert next(source) == admitted
+
+
+def test_items_without_a_call_keep_their_turn():
+    with RequestWindow() as window:
+        found = list(window.map_where(lambda number: number % 2, str, range(5)))
+    assert found == [(0, None), (1, "1"), (2, None), (3, "3"), (4, None)]
+
+
+def test_the_first_error_in_order_is_raised_after_the_earlier_results():
+    later_failed, received, source = threading.Event(), [], count()
+
+    def call(number):
+        if number == 5:
+            later_failed.set()
+            raise KeyError(number)
+        if number == 3:
+            assert later_failed.wait(TIMEOUT_SECONDS)
+            raise ValueError(number)
+
+    with pytest.raises(ValueError, match="3"), RequestWindow() as window:
+        received.extend(number for number, _ in window.map(call, source))
+    assert received == [0, 1, 2]
+    assert next(source) <= 3 + MAX_WINDOW_REQUESTS
+
+
+def test_an_error_of_the_source_follows_the_results_before_it():
+    def source():
+        yield from range(3)
+        raise OSError("unreadable")
+
+    received = []
+    with pytest.raises(OSError, match="unreadable"), RequestWindow() as window:
+        received.extend(result for _, result in window.map(str, source()))
+    assert received == ["0", "1", "2"]
+
+
+def test_no_call_outlives_a_job_that_fails():
+    release, ended = threading.Event(), []
+
+    def call(number):
+        if number:
+            assert release.wait(TIMEOUT_SECONDS)
+        ended.append(number)
+
+    def job():
+        with RequestWindow(on_wait=lambda: ended and release.set()) as window:
+            for _ in window.map(call, range(4)):
+                raise OSError("full")
+
+    with pytest.raises(OSError, match="full"):
+        job()
+    assert sorted(ended) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, RuntimeError])
+def test_a_job_can_be_stopped_while_the_store_hangs(error):
+    release, ended = threading.Event(), []
+
+    def stop():
+        raise error
+
+    with pytest.raises(error), RequestWindow(on_wait=stop) as window:
+        list(window.map(lambda _: ended.append(release.wait(TIMEOUT_SECONDS)), range(4)))
+    assert not ended
+    release.set()
