@@ -64,9 +64,9 @@ from .embedded.node import LEAVE, EmbeddedDirectory, embedded_directory
 from .embedded.transport import LocalReplicas
 from .loop import CallbackResult, LoopRef, Result, Waiter, await_in_loop, in_loop_thread, run_in_loop, shared_loop
 from .metrics import Metrics
-from .snapshots.catch_up import DEFERRAL_PAUSE_SECONDS
 from .snapshots.invalidations import InvalidationQueue
 from .snapshots.latest_tid import LATEST_TID_WAIT_SECONDS, QUERY_TIMEOUT_SECONDS, LatestTidQuery
+from .streams.catch_up import DEFERRAL_PAUSE_SECONDS
 from .streams.direct import DIRECT_CALLS, DirectStreamPool
 from .streams.replicas import Environment, Replicas
 from .streams.runner import FlowRunner

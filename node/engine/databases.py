@@ -17,9 +17,9 @@ from raftstorage.node.engine.addressing import (
 from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.catalog import Catalog, CatalogError, DatabaseRow
 from raftstorage.node.engine.commits.batch import WriteBatch
-from raftstorage.node.engine.commits.joint import stage_joint_commit
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
-from raftstorage.node.engine.packing.reclaim import SpaceReclaimer
+from raftstorage.node.engine.joint import stage_joint_commit
+from raftstorage.node.engine.reclaim import SpaceReclaimer
 from raftstorage.node.engine.schema import DATABASES_FORMAT, EPOCHS_FORMAT, FILLING_FORMAT, STATE_KEY, StoredState
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.store.kv import Change, DeleteRange, KeyValueStore

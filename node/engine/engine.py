@@ -17,18 +17,18 @@ from raftstorage.node.engine.blob_data.tier import Tier
 from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.commits.apply import Commits
 from raftstorage.node.engine.commits.batch import WriteBatch
-from raftstorage.node.engine.commits.fragment_cleanup import Fragments
 from raftstorage.node.engine.commits.older_entries import parse_older_command
 from raftstorage.node.engine.copies.epochs import Epochs
-from raftstorage.node.engine.copies.filling import apply_set_filling, find_filled_tid
 from raftstorage.node.engine.copies.periods import apply_periods
-from raftstorage.node.engine.copies.sites import Sites
 from raftstorage.node.engine.copies.subscriptions import Subscriptions
+from raftstorage.node.engine.filling import apply_set_filling, find_filled_tid
+from raftstorage.node.engine.fragments.cleanup import Fragments
 from raftstorage.node.engine.packing.gc_marks import GcMarks
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.reads.scan import Scanner
 from raftstorage.node.engine.schema import MEMBERSHIP_KEY, seal, unseal
+from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult, Pack

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, NoReturn, cast
 
-from raftstorage.node.engine.reads.gaps import GAPS_KEY, Gaps
+from raftstorage.node.engine.gaps import GAPS_KEY, Gaps
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,
     FILLING_KEY,

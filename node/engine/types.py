@@ -21,6 +21,15 @@ class EngineError(Exception):
     """The state on disk is invalid, for example a checksum mismatch, a missing key or another node's directory."""
 
 
+class CommandRejected(Exception):
+    """A command cannot be applied. The message says why.
+
+    The message must be identical on every node, so it must not include text from a library. A message that rejects
+    a fragment is also stored with the fragment sequence and is part of the digest that replicas compare, so it
+    must not change between releases either.
+    """
+
+
 class PackedError(Exception):
     """The requested data was, or may have been, removed by a pack. `packed_tid` is the tid of that pack."""
 

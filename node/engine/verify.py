@@ -17,11 +17,11 @@ import google_crc32c
 from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
 from raftstorage.node.engine.blob_data.tier import Tier
 from raftstorage.node.engine.catalog import scan_catalog_items
-from raftstorage.node.engine.commits.fragment_cleanup import Fragments
 from raftstorage.node.engine.copies.subscriptions import scan_subscription_items
+from raftstorage.node.engine.fragments.cleanup import Fragments
+from raftstorage.node.engine.gaps import GAPS_KEY
 from raftstorage.node.engine.packing.gc_marks import scan_mark_items
 from raftstorage.node.engine.packing.pack import KEEP_GARBAGE_KEY, PACK_KEY
-from raftstorage.node.engine.reads.gaps import GAPS_KEY
 from raftstorage.node.engine.reads.reader import MAX_ID, Reader
 from raftstorage.node.engine.schema import (
     COPIED_CHUNKS_FORMAT,

@@ -8,7 +8,7 @@ A session's `after_tid` is its position in the log. The session receives the ent
 
 Waking a process costs the node far more than adding an entry to a message, so batches make idle clients cheap. A
 client is notified before its batches begin, and catches up before its next transaction (see
-`client/cluster/snapshots/catch_up.py`).
+`client/cluster/streams/catch_up.py`).
 
 The response to a commit on a direct stream includes the entries that its client is missing. The session stream
 still sends them later, so it never has gaps, and it does not matter if the response is lost.

@@ -77,7 +77,7 @@ class Coordinator:
         lease_seconds: How long a vote keeps its objects locked.
         limits: Bounds on queues and memory.
         can_interleave: Returns whether all members support other log entries between the fragments of a large
-            transaction (see `engine/commits/fragments.py`).
+            transaction (see `engine/fragments/sequence.py`).
         large_transaction_error: Returns a failure if large transactions cannot proceed right now, otherwise None.
         on_expired: Called with each vote whose lease expires.
         commit_count: Returns the number of transactions committed since the node started.

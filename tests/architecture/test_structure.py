@@ -143,12 +143,17 @@ def test_packages_respect_layers(part: str, layers: tuple[str, ...]) -> None:
     assert wrong == set()
 
 
-def test_packages_of_ops_have_no_import_cycles() -> None:
+@pytest.mark.parametrize("directory", ["ops", "node/engine", "client/cluster"])
+def test_groups_of_modules_have_no_import_cycles(directory: str) -> None:
+    prefix = f"raftstorage.{directory.replace('/', '.')}."
     graph: dict[str, set[str]] = {}
-    for path in source_files("ops"):
-        package = path.relative_to(ROOT / "ops").parts[0].removesuffix(".py")
-        imported = {name.split(".")[2] for name in imports_of(path) if name.startswith("raftstorage.ops.")}
-        graph.setdefault(package, set()).update(imported - {package})
+    for path in source_files(directory):
+        group = path.relative_to(ROOT / directory).parts[0].removesuffix(".py")
+        imported = {
+            name.removeprefix(prefix).split(".")[0] for name in imports_of(path) if name.startswith(prefix)
+        }
+        graph.setdefault(group, set()).update(imported - {group})
+    assert any(graph.values())
     assert find_cycles(graph) == []
 
 

@@ -43,8 +43,8 @@ from raftstorage.proto.versions import Range, format_range, negotiate_version, s
 
 from ..loop import Result
 from ..metrics import ConnectionStats, Metrics
-from ..snapshots.catch_up import CatchUp
 from ..snapshots.invalidations import InvalidationQueue
+from .catch_up import CatchUp
 from .paths import Dial
 from .runner import FlowRunner, abort_flow
 from .session import MAX_REPEATED_RELEASES, REFUSALS, Connection, Redirect, dial

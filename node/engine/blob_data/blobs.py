@@ -20,7 +20,6 @@ from pathlib import Path
 import google_crc32c
 from raftstorage.node.engine.blob_data.chunk_store import ChunkStore, blob_deletions
 from raftstorage.node.engine.blob_data.tier import Tier
-from raftstorage.node.engine.commits.validation import CommandRejected
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (
     UPLOAD_OVERHEAD_BYTES,
@@ -37,7 +36,7 @@ from raftstorage.node.engine.schema import (
 )
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change
-from raftstorage.node.engine.types import ApplyResult, EngineError
+from raftstorage.node.engine.types import ApplyResult, CommandRejected, EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES, DISCARD_UPLOADS_LEVEL, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import BlobKey

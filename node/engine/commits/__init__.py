@@ -1,1 +1,1 @@
-"""Validates and applies commits, including those that span several log entries or databases."""
+"""Validates and applies the commits of one database."""

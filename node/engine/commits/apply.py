@@ -5,21 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from raftstorage.node.engine import filling
 from raftstorage.node.engine.blob_data.blobs import Blobs, MissingUpload
 from raftstorage.node.engine.commits.batch import WriteBatch
-from raftstorage.node.engine.commits.fragment_cleanup import Fragments
-from raftstorage.node.engine.commits.fragments import FragmentSequence
 from raftstorage.node.engine.commits.validation import (
-    CommandRejected,
     ReadOnlySite,
     check_oid_limit,
     check_record_continuation,
     check_well_formed,
     parse_transaction,
 )
-from raftstorage.node.engine.copies import filling
 from raftstorage.node.engine.copies.epochs import Epochs
-from raftstorage.node.engine.copies.sites import Sites
+from raftstorage.node.engine.fragments.cleanup import Fragments
+from raftstorage.node.engine.fragments.sequence import FragmentSequence
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (
     DATABASES_FORMAT,
@@ -41,9 +39,10 @@ from raftstorage.node.engine.schema import (
     seal_record,
     split_into_chunks,
 )
+from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change
-from raftstorage.node.engine.types import Z64, ApplyResult, Conflict, OidSequence
+from raftstorage.node.engine.types import Z64, ApplyResult, CommandRejected, Conflict, OidSequence
 from raftstorage.proto import GAPS_LEVEL, IN_PLACE_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 

@@ -8,19 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
-from raftstorage.node.engine.commits.fragments import FragmentSequence
 from raftstorage.node.engine.commits.older_entries import parse_older_transaction
+from raftstorage.node.engine.fragments.sequence import FragmentSequence
+from raftstorage.node.engine.types import CommandRejected
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
-
-
-class CommandRejected(Exception):
-    """A command cannot be applied. The message says why.
-
-    The message must be identical on every node, so it must not include text from a library. A message that rejects
-    a fragment is also stored with the fragment sequence and is part of the digest that replicas compare, so it
-    must not change between releases either.
-    """
 
 
 class ReadOnlySite(CommandRejected):

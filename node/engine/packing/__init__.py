@@ -1,1 +1,1 @@
-"""Packs, garbage collection, and the reclamation of disk space."""
+"""Packs and garbage collection."""

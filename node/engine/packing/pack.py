@@ -19,10 +19,10 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from raftstorage.node.engine.blob_data.blobs import Blobs
-from raftstorage.node.engine.commits.fragment_cleanup import Fragments
 from raftstorage.node.engine.copies.epochs import Epochs
-from raftstorage.node.engine.copies.filling import find_filled_tid
 from raftstorage.node.engine.copies.subscriptions import Subscriptions
+from raftstorage.node.engine.filling import find_filled_tid
+from raftstorage.node.engine.fragments.cleanup import Fragments
 from raftstorage.node.engine.packing.gc_marks import GcMarks
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (

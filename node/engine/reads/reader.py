@@ -11,7 +11,7 @@ import itertools
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
-from raftstorage.node.engine.copies.filling import find_filled_tid
+from raftstorage.node.engine.filling import find_filled_tid
 from raftstorage.node.engine.schema import (
     RecordHeader,
     TransactionHeader,

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, suppress
 from copy import copy
 from pathlib import Path
 
-from raftstorage.node.engine.commits.validation import CommandRejected, check_oid_limit
-from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.engine.commits.validation import check_oid_limit
+from raftstorage.node.engine.types import ApplyResult, CommandRejected
 from raftstorage.node.raft.types import Entry, NotLeader, Role
 from raftstorage.node.replica.admission import Amount, WriteKind
 from raftstorage.node.replica.budgets import Budget, Budgets, Share

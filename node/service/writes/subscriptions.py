@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from raftstorage.node.diagnostics.backups import find_deadline
-from raftstorage.node.engine.copies.sites import MAX_SITE_ADDRESS_LENGTH
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.sites.sites import MAX_SITE_ADDRESS_LENGTH
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.admission import WriteKind

@@ -9,8 +9,8 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.node.engine import databases
-from raftstorage.node.engine.commits.joint import stage_joint_commit
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.joint import stage_joint_commit
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
 from raftstorage.node.service.reads.scheduler import ReadBarriers

@@ -11,9 +11,9 @@ from unittest import mock
 from raftstorage.client.cluster.calls.filling import FillState
 from raftstorage.node.engine.copies.epochs import Epochs
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.gaps import Gaps
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.reads import reader
-from raftstorage.node.engine.reads.gaps import Gaps
 from raftstorage.node.pack.packer import Packer
 from raftstorage.ops.backups import restore, source_site
 from raftstorage.ops.connect.ancestry import read_position

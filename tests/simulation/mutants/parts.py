@@ -8,8 +8,8 @@ from typing import Any
 from unittest import mock
 
 from raftstorage.node.engine.commits.apply import Commits
-from raftstorage.node.engine.commits.fragment_cleanup import Fragments
-from raftstorage.node.engine.commits.fragments import FragmentSequence
+from raftstorage.node.engine.fragments.cleanup import Fragments
+from raftstorage.node.engine.fragments.sequence import FragmentSequence
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.transactions.parts import ParseResult, PartAssembler
 from raftstorage.proto import storage_pb2 as pb

@@ -12,8 +12,8 @@ from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.cluster.snapshots.invalidations import Discontinuity, InvalidationQueue
 from raftstorage.client.cluster.streams import replicas
 from raftstorage.client.errors import CommitLostInFailover, CommitOutcomeUnknown
-from raftstorage.node.engine.copies.sites import Sites
-from raftstorage.node.engine.reads.gaps import Gaps
+from raftstorage.node.engine.gaps import Gaps
+from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.ops.sites import fencing, promote, sources
 from raftstorage.ops.sites.replicator import Replicator

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import cluster as cluster_module
-from raftstorage.client.cluster.snapshots import catch_up
+from raftstorage.client.cluster.streams import catch_up
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.commits import commit

@@ -23,7 +23,7 @@ from raftstorage.client import (
     EmbeddedError,
 )
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster.embedded import cluster as embedded
+from raftstorage.client.cluster import embedded_cluster as embedded
 from raftstorage.node.datadir.identity import describe_process, find_lock_holder
 from raftstorage.node.embedded import ownership
 from raftstorage.node.embedded.node import DEFAULT_LIMITS

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.datadir.disk_space import default_reserve
-from raftstorage.node.engine.packing.reclaim import MAX_WASTED_BYTES
+from raftstorage.node.engine.reclaim import MAX_WASTED_BYTES
 from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.engine.store.compaction import (
     BLOB_GC_CUTOFF_OPTION,

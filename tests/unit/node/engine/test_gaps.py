@@ -1,6 +1,6 @@
 """Tests of the limit on the number of gaps in a history."""
 
-from raftstorage.node.engine.reads.gaps import MAX_GAPS, Gap, Gaps
+from raftstorage.node.engine.gaps import MAX_GAPS, Gap, Gaps
 
 from tests.unit.node.engine.commands import p64
 

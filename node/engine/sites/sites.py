@@ -8,8 +8,8 @@ harm.
 from __future__ import annotations
 
 from raftstorage.node.engine.copies.epochs import Epochs
-from raftstorage.node.engine.copies.filling import store_filling
 from raftstorage.node.engine.copies.subscriptions import Subscriptions
+from raftstorage.node.engine.filling import store_filling
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.schema import SITE_ROLE_KEY, seal, unseal
 from raftstorage.node.engine.state import EngineState

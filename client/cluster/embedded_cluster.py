@@ -9,10 +9,10 @@ from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import OVERLOAD_REASONS, UNKNOWN_OUTCOME_REASONS, Send, error_after_send
 from raftstorage.proto import storage_pb2 as pb
 
-from ..cluster import Cluster
-from .local_node import LocalNode
-from .node import EmbeddedDirectory
-from .transport import LocalReplicas
+from .cluster import Cluster
+from .embedded.local_node import LocalNode
+from .embedded.node import EmbeddedDirectory
+from .embedded.transport import LocalReplicas
 
 #: How long `open` waits for the process that owns the directory, which may be busy or suspended.
 OWNER_TIMEOUT_SECONDS = 6.0

@@ -20,7 +20,7 @@ from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 
 from ..loop import Result
-from ..streams.session import Connection
+from .session import Connection
 
 #: How long a transaction waits for the node. Later transactions do not wait until the node has responded.
 CATCH_UP_TIMEOUT_SECONDS = 0.25

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftstorage.node.engine.blob_data.blobs import Blobs
-from raftstorage.node.engine.commits.fragments import FragmentSequence, decode_sequence
+from raftstorage.node.engine.fragments.sequence import FragmentSequence, decode_sequence
 from raftstorage.node.engine.schema import (
     ORPHANED_KEY,
     STAGING_KEY,

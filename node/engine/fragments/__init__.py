@@ -1,0 +1,1 @@
+"""The fragments of a transaction that spans several log entries."""

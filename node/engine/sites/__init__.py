@@ -1,0 +1,1 @@
+"""The role of this site, and the commands that change the role."""
