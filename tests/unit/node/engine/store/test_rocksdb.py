@@ -29,7 +29,7 @@ from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 
 
 def opened(engine: StoreEngine, directory: Path) -> KeyValueStore:
