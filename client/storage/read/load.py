@@ -19,6 +19,8 @@ from ..history.snapshot_reader import SnapshotReader
 from .readahead import ReadAhead
 from .warm_start import WarmStart
 
+#: A revision's data, its serial, and the serial of the next revision if there is one.
+Loaded = tuple[bytes, bytes, bytes | None]
 #: `previous_tid`, memoized because all loads of a transaction use the same tid.
 _preceding = lru_cache(128)(previous_tid)
 
@@ -50,43 +52,74 @@ class Loader:
         if self.warm_start is not None:
             self.warm_start.close()
 
-    def load_before(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None:
+    def load_before(self, oid: bytes, tid: bytes) -> Loaded | None:
         """Load an object's latest revision before `tid`."""
         invalidations = self.cluster.invalidations
         before, clamped = self._clamp_tid(tid) if _preceding(tid) > invalidations.last else (tid, False)
         if epoch := invalidations.accepted_epoch:
             check_load_snapshot(invalidations, oid, tid)
+        found: Loaded | None
         if (node := self.cluster.local_node) is not None and (found := node.load(oid, before)) is not None:
             self.cache.misses += 1
-            data, serial, next_serial = found
-            return data, serial, None if clamped else next_serial
-        if (warm_start := self.warm_start) is not None and warm_start.is_recording:
-            warm_start.record_load(oid)
-        ahead = self.read_ahead if node is None else None
-        cached = self.cache.load_before(oid, before)
-        if (cached is None or oid in self.read_ahead.expected) and self.read_ahead.is_locked():
+        else:
+            if (warm_start := self.warm_start) is not None and warm_start.is_recording:
+                warm_start.record_load(oid)
+            found = self.cache.load_before(oid, before)
+            if found is None or oid in self.read_ahead.expected:
+                found = self._consult_read_ahead(oid, before, found) or self._fetch(oid, before, tid, epoch)
+                if found is None:
+                    return None
+        # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
+        data, serial, next_serial = found
+        return data, serial, None if clamped else next_serial  # if clamped, it is after lastTransaction()
+
+    def _consult_read_ahead(self, oid: bytes, before: bytes, cached: Loaded | None) -> Loaded | None:
+        """Return the revision from `cached`, or from what read-ahead has fetched or is fetching, or else None."""
+        ahead = self.read_ahead
+        if ahead.is_locked():
             check_not_interrupting_cache()
-        if cached is None and ahead is not None:
-            found = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
-            if found is None and oid in ahead.expected:
-                ahead.wait_if_in_flight(oid)
-                found = ahead.load_buffered(oid, before)
-                if found is None and self.cache.has(oid, before):
-                    cached = self.cache.load_before(oid, before)
-            if found is not None:
-                return (found[0], found[1], None) if clamped else found
-        if cached is not None:
-            if ahead is not None and oid in ahead.expected:
-                ahead.on_expected_hit(oid, cached.data, before)
-            # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
-            return cached[:] if not clamped else (cached.data, cached.serial, None)
-        siblings = None
-        if ahead is not None and ahead.max_objects:
+        if self.cluster.local_node is not None:
+            return cached
+        if cached is None:
+            buffered = ahead.load_buffered(oid, before) if ahead.scan_buffers else None
+            if buffered is not None or oid not in ahead.expected:
+                return buffered
+            ahead.wait_if_in_flight(oid)
+            buffered = ahead.load_buffered(oid, before)
+            if buffered is not None or not self.cache.has(oid, before):
+                return buffered
+            cached = self.cache.load_before(oid, before)
+        if cached is not None and oid in ahead.expected:
+            ahead.on_expected_hit(oid, cached[0], before)
+        return cached
+
+    def _fetch(self, oid: bytes, before: bytes, tid: bytes, epoch: int) -> Loaded | None:
+        """Load the revision from a replica, together with the objects that read-ahead chooses, and cache it."""
+        ahead, siblings = self.read_ahead, None
+        if reads_ahead := self.cluster.local_node is None and ahead.max_objects:
             if self.cache.is_outdated(oid, before):
                 ahead.refresh_outdated(oid, before)
             siblings = ahead.choose_siblings(oid, before)
+        fetched = self._fetch_guarded(oid, before, tid, () if siblings is None else siblings.oids, epoch)
+        if fetched is None:
+            return None
+        record, as_of = fetched
+        data, serial, next_serial = record.data, record.serial, record.next_serial or None
+        self.cache.store(oid, data, serial, next_serial, as_of)
+        if reads_ahead:
+            ahead.on_fetched(oid, record, as_of, siblings)
+        return data, serial, next_serial
+
+    def _fetch_guarded(
+        self, oid: bytes, before: bytes, tid: bytes, siblings: Sequence[bytes], epoch: int
+    ) -> tuple[pb.Record, bytes] | None:
+        """Like `_load_from_cluster`, with the guards of `guards.py` for the snapshot before `tid`.
+
+        Returns None if the object has no such revision, because it was created later or a pack has removed the
+        revision.
+        """
         try:
-            record, as_of = self._load_from_cluster(oid, before, () if siblings is None else siblings.oids, epoch)
+            record, as_of = self._load_from_cluster(oid, before, siblings, epoch)
         except RequestRefused:
             self._raise_if_deleted(oid)
             veto_zodb_commit(None)
@@ -94,20 +127,16 @@ class Loader:
         except BaseException as error:
             veto_zodb_commit(error)
             raise
-        if invalidations.accepted_epoch:
-            check_load_snapshot(invalidations, oid, tid)
-        if not (serial := record.serial):
-            # Another process created the root after this snapshot. POSKeyError makes `ZODB.DB` create a root, and
-            # the commit of that root then finds the existing root.
-            if oid == Z64:
-                raise POSException.POSKeyError(oid)
-            veto_zodb_commit(None)
-            return None
-        data, next_serial = record.data, record.next_serial or None
-        self.cache.store(oid, data, serial, next_serial, as_of)
-        if ahead is not None and ahead.max_objects:
-            ahead.on_fetched(oid, record, as_of, siblings)
-        return data, serial, None if clamped else next_serial  # if clamped, it is after lastTransaction()
+        if self.cluster.invalidations.accepted_epoch:  # a rollback may have overtaken the load
+            check_load_snapshot(self.cluster.invalidations, oid, tid)
+        if record.serial:
+            return record, as_of
+        # Another process created the root after this snapshot. POSKeyError makes `ZODB.DB` create a root, and the
+        # commit of that root then finds the existing root.
+        if oid == Z64:
+            raise POSException.POSKeyError(oid)
+        veto_zodb_commit(None)
+        return None
 
     def _load_from_cluster(
         self, oid: bytes, before: bytes, siblings: Sequence[bytes], epoch: int
