@@ -33,7 +33,7 @@ from raftstorage.client.errors import (
     RequestRefused,
     WrongCluster,
 )
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads, retry
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import (
@@ -546,7 +546,7 @@ class Cluster:
         oid: bytes,
         before: bytes,
         at_least: bytes,
-        unchanged_since: retry.UnchangedSince | None = None,
+        unchanged_since: reads.UnchangedSince | None = None,
         siblings: Sequence[bytes] = (),
         epoch: int | None = None,
     ) -> pb.Record:
@@ -560,7 +560,7 @@ class Cluster:
         request.oid, request.before, request.at_least, request.in_pieces = oid, before, at_least, True
         if siblings:
             request.siblings.extend(siblings)
-        flow = retry.load_flow(self.context, request, self.wait_timeout, unchanged_since)
+        flow = reads.load_flow(self.context, request, self.wait_timeout, unchanged_since)
         record = self._run("load_before", flow, epoch)[0].record
         if record.next_piece:
             self._load_remaining_pieces(oid, record, self.wait_timeout)
@@ -577,7 +577,7 @@ class Cluster:
         loads = call.kind in _LOADS
         if loads:
             call.message.in_pieces = True
-        flow = retry.read_flow(self.context, call, at_least, seconds, leader_first=leader_first)
+        flow = reads.read_flow(self.context, call, at_least, seconds, leader_first=leader_first)
         event = self._run(call.kind, flow)[0]
         if loads and event.record.next_piece:
             self._load_remaining_pieces(call.message.oid, event.record, seconds)
@@ -593,7 +593,7 @@ class Cluster:
         piece, serial = record.next_piece, record.serial
         while piece:
             request = pb.LoadSerial(oid=oid, serial=serial, at_least=serial, in_pieces=True, piece=piece)
-            flow = retry.read_flow(self.context, Call("load_serial", request), serial, seconds)
+            flow = reads.read_flow(self.context, Call("load_serial", request), serial, seconds)
             more = self._run("load_serial", flow)[0].record
             if more.piece != piece:  # an older node ignores `piece` and sends the complete record
                 parts.clear()
@@ -620,7 +620,7 @@ class Cluster:
         If `yields` is true, wait until the loop has picked up the request. This hands the GIL to the loop thread
         when the caller would otherwise hold it for a long time. Without `yields`, the caller may be on the loop.
         """
-        flow = retry.read_flow(self.context, call, at_least, self.wait_timeout)
+        flow = reads.read_flow(self.context, call, at_least, self.wait_timeout)
         launched: Waiter[None] | None = Waiter() if yields else None
 
         def launch() -> None:
@@ -642,7 +642,7 @@ class Cluster:
         """
         call = Call("read_barrier", pb.ReadBarrier())
         seconds = self.wait_timeout if timeout is None else timeout
-        flow = retry.read_flow(self.context, call, Z64, seconds, leader_first=True)
+        flow = reads.read_flow(self.context, call, Z64, seconds, leader_first=True)
         return self._run(call.kind, flow)[0].read_point.last_tid
 
     def read_point_direct(self) -> bytes:
@@ -699,7 +699,7 @@ class Cluster:
     def _query_latest_tid(self, result: Result[tuple[pb.Event, str]]) -> None:
         call = Call("read_barrier", pb.ReadBarrier())
         self._replicas.launch(
-            retry.read_flow(self.context, call, Z64, QUERY_TIMEOUT_SECONDS, leader_first=True), result
+            reads.read_flow(self.context, call, Z64, QUERY_TIMEOUT_SECONDS, leader_first=True), result
         )
 
     def wait_for_replicas(self, timeout: float = CATCH_UP_TIMEOUT_SECONDS) -> None:

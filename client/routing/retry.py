@@ -5,8 +5,8 @@ with the outcome (`Response`, `StreamLost` or `Signal`). It returns the final re
 thread drives the flow while a direct stream can serve it. After that the client's event loop, or the simulator,
 drives it.
 
-This module has the flow of reads, and the errors that a call raises at its deadline. `leader.py` has the flow of
-calls to the leader.
+This module has what all flows share, including the errors that a call raises at its deadline. `reads.py` has the
+flow of reads, and `leader.py` has the flow of calls to the leader.
 """
 
 from __future__ import annotations
@@ -52,11 +52,6 @@ _CALL_DESCRIPTIONS = {
 READ_RETRY_REASONS = frozenset({pb.LAGGING, pb.BUSY, pb.STOPPING, pb.NOT_LEADER, pb.LEADERSHIP_LOST, pb.INTERNAL})
 #: A call to the leader rejected for one of these reasons is retried on the current leader.
 LEADER_RETRY_REASONS = frozenset({pb.NOT_LEADER, pb.STOPPING, pb.LEADERSHIP_LOST}) | OVERLOAD_REASONS
-#: Calls that scan the database. Each keeps its node busy for a while.
-SCAN_CALLS = frozenset({"read_transactions", "current_records"})
-#: Values for estimating response sizes: the size limit of a request that sets no limit, the typical size of an
-#: object, and the typical size of a history or log entry.
-MAX_RESPONSE_BYTES, TYPICAL_OBJECT_BYTES, TYPICAL_ENTRY_BYTES = 1 << 20, 1 << 10, 1 << 8
 #: After a failure for one of these reasons, a commit may or may not have succeeded.
 UNKNOWN_OUTCOME_REASONS = frozenset({pb.STOPPING, pb.LEADERSHIP_LOST, pb.INTERNAL})
 
@@ -271,25 +266,6 @@ class Signal(enum.Enum):
 
 FlowInput = Response | StreamLost | Signal
 Flow = Generator[Step, FlowInput, pb.Event]
-#: The signature of `RecordCache.unchanged_since`.
-UnchangedSince = Callable[[bytes, bytes], bytes]
-
-
-def estimate_response_bytes(call: Call) -> int:
-    """Estimate how large the response to `call` can be. Returns 0 for calls whose responses are usually small."""
-    request = call.message
-    match call.kind:
-        case "read_transactions" | "current_records":
-            return int(request.max_bytes)
-        case "load_many":
-            return min(MAX_RESPONSE_BYTES, (len(request.oids) + request.follow) * TYPICAL_OBJECT_BYTES)
-        case "history":
-            return min(MAX_RESPONSE_BYTES, request.size * TYPICAL_ENTRY_BYTES)
-        case "transaction_log":
-            return min(MAX_RESPONSE_BYTES, request.count * TYPICAL_ENTRY_BYTES)
-        case "load_serial" if request.piece:
-            return MAX_RESPONSE_BYTES
-    return 0
 
 
 class Context(NamedTuple):
@@ -325,126 +301,6 @@ class Backoff:
 
     def reset(self) -> None:
         self._pause = 0.02
-
-
-def load_flow(
-    context: Context, request: pb.LoadBefore, timeout: float, unchanged_since: UnchangedSince | None = None
-) -> Flow:
-    """Return the flow that loads one object.
-
-    A lagging replica is only required to have applied the object's latest change. Without a quorum, it may never
-    learn that later transactions are committed.
-    """
-
-    def lagging() -> Call:
-        less = pb.LoadBefore()
-        less.CopyFrom(request)
-        if unchanged_since is not None:
-            less.at_least = unchanged_since(request.oid, request.at_least)
-            less.ClearField("siblings")  # the siblings may have changed after that tid
-        return Call("load_before", less)
-
-    call = new_tuple(Call, ("load_before", request, NO_PARTS, 0))
-    return read_flow(context, call, request.at_least, timeout, lagging=lagging)
-
-
-def read_flow(
-    context: Context,
-    call: Call,
-    at_least: bytes,
-    timeout: float,
-    *,
-    leader_first: bool = False,
-    lagging: Callable[[], Call] | None = None,
-) -> Flow:
-    """Send `call` to any replica that has applied `at_least`, and return the first usable response.
-
-    If a replica rejects the call, disconnects or is slow, the next replica is tried. A slow replica's response is
-    still accepted. No other replica is tried while a large response is arriving, because a slow network would have
-    to carry it twice. After trying all replicas, the flow backs off and starts over. A busy replica is not retried
-    before the time that it requested.
-
-    `leader_first` prefers the leader. `lagging` builds the call for a replica that is not known to have applied
-    `at_least`. Raises ClientDisconnected or StorageBusy after `timeout` seconds.
-    """
-    table, clock, random = context.table, context.clock, context.random
-    deadline = clock() + timeout
-    backoff = Backoff()
-    is_sticky = call.kind == "load_before"
-    size = 0 if is_sticky else estimate_response_bytes(call)
-    tried: set[str] = set()
-    waiting: set[str] = set()
-    failed_internally: set[str] = set()
-    busy_until: dict[str, float] = {}  # when each busy replica may be retried, by address
-    last: pb.Failure | None = None
-    hedge = True
-    first = True
-    while True:
-        left = deadline - clock()
-        if left <= 0:
-            if last is not None and busy_until and not waiting:
-                raise leader_timeout_error(last, call.kind, table)
-            raise read_timeout_error(call.kind, table, at_least)
-        target = None
-        if hedge and is_sticky and not tried:
-            target = table.choose_sticky_reader(at_least)
-        elif hedge:
-            target = table.choose_reader(
-                at_least, tried, leader_first=leader_first, leader_last=call.kind in SCAN_CALLS
-            )
-        if target is not None:
-            if not first:
-                context.count_retry(call.kind)
-            first = False
-            tried.add(target.address)
-            waiting.add(target.address)
-            sent = call if lagging is None or target.applied_tid >= at_least else lagging()
-            delay = table.hedge_delay(target, size)
-            send = new_tuple(Send, (target.address, sent, 0))
-            outcome = yield new_tuple(Step, (send, delay if delay < left else left, False))
-            received_bytes = 0
-            while (
-                outcome is Signal.TIMEOUT
-                and target.partial_bytes() not in (0, received_bytes)
-                and clock() < deadline
-            ):
-                received_bytes = target.partial_bytes()
-                outcome = yield Step(None, min(deadline - clock(), table.hedge_delay(target)))
-        elif waiting:
-            outcome = yield Step(None, min(left, 1.0))
-        else:
-            pause = backoff.next(random)
-            if all(busy_until.get(replica.address, 0.0) > clock() for replica in table.connected()):
-                pause = max(pause, min(busy_until.values(), default=0.0) - clock())
-            outcome = yield Step(None, min(left, pause))
-            tried = _still_busy(busy_until, clock())
-        if type(outcome) is Response and not outcome.event.HasField("failure"):  # fast path
-            return outcome.event
-        hedge = True
-        match outcome:
-            case Response(address, event):
-                waiting.discard(address)
-                reason = event.failure.reason
-                if reason == pb.BUSY:
-                    last = event.failure
-                    context.count_rejection(reason)
-                    busy_until[address] = clock() + retry_after_seconds(last, random)
-                if reason not in READ_RETRY_REASONS or (reason == pb.INTERNAL and address in failed_internally):
-                    return event
-                if reason == pb.INTERNAL:
-                    failed_internally.add(address)  # its record may be corrupt, so try another replica
-            case StreamLost(address):
-                waiting.discard(address)
-            case Signal.TOPOLOGY_CHANGED:
-                hedge = not waiting
-            case Signal.TIMEOUT:
-                if target is None:
-                    # There was no response for a second, so retry the replicas that failed earlier.
-                    tried = (tried & waiting) | _still_busy(busy_until, clock())
-
-
-def _still_busy(busy_until: dict[str, float], now: float) -> set[str]:
-    return {address for address, until in busy_until.items() if until > now}
 
 
 def choose_leader(table: ReplicaTable, tried: set[str], start_at: str = "") -> Replica | None:

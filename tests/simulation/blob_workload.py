@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 
 import google_crc32c
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads
 from raftstorage.client.routing.blobs import Chunk, Upload
 from raftstorage.client.routing.retry import Call
 from raftstorage.node.engine.engine import Engine
@@ -170,7 +170,7 @@ class BlobWorkload:
         size = self._rng.choice(PIECE_BYTES)
         while True:
             request = pb.LoadBlob(oid=oid, serial=tid, offset=len(found), max_bytes=size, at_least=tid)
-            read = retry.read_flow(self._client.context, Call("load_blob", request), tid, READ_TIMEOUT_SECONDS)
+            read = reads.read_flow(self._client.context, Call("load_blob", request), tid, READ_TIMEOUT_SECONDS)
             try:
                 event, address = await self._client.run_flow(read)
             except Refused as refused:

@@ -16,7 +16,7 @@ from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads, retry
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call, Flow
@@ -311,7 +311,7 @@ class SimClient:
 
     async def read_point(self) -> bytes:
         call = Call("read_barrier", pb.ReadBarrier())
-        flow = retry.read_flow(self.context, call, Z64, READ_TIMEOUT_SECONDS, leader_first=True)
+        flow = reads.read_flow(self.context, call, Z64, READ_TIMEOUT_SECONDS, leader_first=True)
         event, _ = await self.run_flow(flow, reading=True)
         return event.read_point.last_tid
 
@@ -329,10 +329,10 @@ class SimClient:
                     oids=self._prefetch_rng.sample(list(self._known), 3), before=before, at_least=snapshot
                 )
                 more.in_columns = True
-                along = retry.read_flow(self.context, Call("load_many", more), snapshot, READ_TIMEOUT_SECONDS)
+                along = reads.read_flow(self.context, Call("load_many", more), snapshot, READ_TIMEOUT_SECONDS)
                 self.replicas.launch(along, PrefetchResult(self, snapshot))
                 request.siblings.extend(more.oids)
-        flow = retry.load_flow(self.context, request, READ_TIMEOUT_SECONDS, self.cache.unchanged_since)
+        flow = reads.load_flow(self.context, request, READ_TIMEOUT_SECONDS, self.cache.unchanged_since)
         try:
             event, _ = await self.run_flow(flow, reading=True)
         except Refused as refused:

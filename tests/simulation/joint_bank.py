@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError, CommitOutcomeUnknown
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads
 from raftstorage.client.routing.joint import JointOutcome
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call
@@ -169,7 +169,7 @@ class Teller:
         bank, client = self._bank, self.clients[1]
         acknowledged_tid = bank.acknowledged_tid
         call = Call("read_barrier", pb.ReadBarrier(all_databases=True))
-        flow = retry.read_flow(client.context, call, Z64, READ_TIMEOUT_SECONDS, leader_first=True)
+        flow = reads.read_flow(client.context, call, Z64, READ_TIMEOUT_SECONDS, leader_first=True)
         tids = (await client.run_flow(flow, reading=True))[0].read_point.databases
         if bank.names[1] in tids:  # the database may have been renamed
             bank.cuts.append(Cut(tuple(tids[name] for name in bank.names), acknowledged_tid))

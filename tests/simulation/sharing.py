@@ -24,7 +24,7 @@ from unittest import mock
 from raftstorage.client.cluster.embedded.node import LEAVE, EmbeddedDirectory
 from raftstorage.client.cluster.embedded.transport import LocalReplicas
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads
 from raftstorage.node.datadir.disk_space import DiskWatcher
 from raftstorage.node.embedded import daemon, node
 from raftstorage.node.embedded.node import DirectoryInUse
@@ -419,7 +419,7 @@ class Sharing:
         if process.client.replicas.table.connected():  # as in `Cluster.close`
             with suppress(ClusterError, Refused):
                 await process.client.run_flow(
-                    retry.read_flow(process.client.context, LEAVE, Z64, 1.0), reading=True
+                    reads.read_flow(process.client.context, LEAVE, Z64, 1.0), reading=True
                 )
         for end in process.client.replicas.stop():
             await end

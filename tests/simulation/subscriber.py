@@ -11,7 +11,7 @@ import random
 from collections.abc import Awaitable, Callable
 
 from raftstorage.client.errors import ClusterError
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
@@ -94,7 +94,7 @@ class Subscriber:
             number, read = self.packs[-1].number, max(read, self.packs[-1].after)
         request = pb.ReadTransactions(start=next_tid(read), at_least=self.tid, max_bytes=size, packs_after=number)
         # The final reads go to the leader, because a removed node does not have all transactions.
-        reading = retry.read_flow(
+        reading = reads.read_flow(
             self._client.context,
             Call("read_transactions", request),
             self.tid,

@@ -7,6 +7,7 @@ from typing import Any
 
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.leader import leader_flow
+from raftstorage.client.routing.reads import read_flow
 from raftstorage.client.routing.retry import (
     Call,
     Context,
@@ -16,7 +17,6 @@ from raftstorage.client.routing.retry import (
     Send,
     Signal,
     Step,
-    read_flow,
 )
 from raftstorage.proto import storage_pb2 as pb
 

@@ -351,7 +351,7 @@ class ReadAhead:
     def _advance(self, scan: _Scan) -> None:
         """Request the next batch of a scan in the background."""
         # Do not read ahead if no reachable replica has applied the scan's snapshot. This can happen without a
-        # quorum; see `retry.load_flow`.
+        # quorum; see `reads.load_flow`.
         if not scan.agenda or not self._cluster.is_applied(previous_tid(scan.before)):
             return
         if len(scan.seen) > _MAX_SCAN_OBJECTS:

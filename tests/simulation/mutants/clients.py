@@ -10,7 +10,7 @@ from unittest import mock
 from raftstorage.client.cache.memory import RecordCache
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.replicas import Replicas
-from raftstorage.client.routing import leader, retry
+from raftstorage.client.routing import leader, reads, retry
 from raftstorage.proto import storage_pb2 as pb
 
 
@@ -52,7 +52,7 @@ def retries_with_another_transaction_id() -> AbstractContextManager[object]:
 
 def reads_anywhere() -> AbstractContextManager[object]:
     """Omit `at_least`, so that a replica may serve a snapshot that it has not applied yet."""
-    original = retry.read_flow
+    original = reads.read_flow
 
     def read(context: retry.Context, call: retry.Call, at_least: bytes, seconds: float, **more: Any) -> retry.Flow:
         if call.kind == "load_before":
@@ -61,7 +61,7 @@ def reads_anywhere() -> AbstractContextManager[object]:
             more.pop("lagging", None)
         return original(context, call, at_least, seconds, **more)
 
-    return mock.patch.object(retry, "read_flow", read)
+    return mock.patch.object(reads, "read_flow", read)
 
 
 def asks_a_lagging_replica_for_too_little() -> AbstractContextManager[object]:

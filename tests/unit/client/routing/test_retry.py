@@ -10,6 +10,7 @@ import pytest
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.leader import leader_flow
+from raftstorage.client.routing.reads import read_flow
 from raftstorage.client.routing.retry import (
     Backoff,
     Call,
@@ -17,7 +18,6 @@ from raftstorage.client.routing.retry import (
     Response,
     Signal,
     StreamLost,
-    read_flow,
 )
 from raftstorage.proto import storage_pb2 as pb
 

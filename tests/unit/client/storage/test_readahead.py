@@ -20,7 +20,7 @@ from raftstorage.client import ClientStorage, prefetch
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.streams.session import Connection
-from raftstorage.client.routing import retry
+from raftstorage.client.routing import reads
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.client.storage.read import readahead, referrers
@@ -330,7 +330,7 @@ def test_lagging_replica_is_not_asked_for_siblings(open_db: Callable[..., ZODB.D
     storage = open_db().storage
     last = storage.lastTransaction()
     load = pb.LoadBefore(oid=bytes(8), at_least=next_tid(last), siblings=[(1).to_bytes(8)])
-    sent = next(retry.load_flow(storage.cluster.context, load, 10, lambda *_: last)).send.call.message
+    sent = next(reads.load_flow(storage.cluster.context, load, 10, lambda *_: last)).send.call.message
     assert (sent.at_least, sent.siblings) == (last, [])
 
 

@@ -1,0 +1,245 @@
+"""The flow of a read, which any replica with the required transaction may answer. There is no I/O here.
+
+Each state is a wait. A usable response or a final rejection ends the flow in any state. After any other input,
+`choose_step` selects the next state:
+
+    ASKING    a replica has not been tried in this round, and gets the request
+    WAITING   no replica is left to try, but some have not responded yet
+    PAUSING   all replicas have failed, so the next round starts after a backoff
+
+ASKING continues past its timeout while a large response keeps arriving.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+
+from raftstorage.proto import storage_pb2 as pb
+
+from .balancer import Replica
+from .payload import NO_PARTS
+from .retry import (
+    READ_RETRY_REASONS,
+    Backoff,
+    Call,
+    Context,
+    Flow,
+    FlowInput,
+    Response,
+    Send,
+    Signal,
+    Step,
+    StreamLost,
+    leader_timeout_error,
+    new_tuple,
+    read_timeout_error,
+    retry_after_seconds,
+)
+
+#: Calls that scan the database. Each keeps its node busy for a while.
+SCAN_CALLS = frozenset({"read_transactions", "current_records"})
+#: Values for estimating response sizes: the size limit of a request that sets no limit, the typical size of an
+#: object, and the typical size of a history or log entry.
+MAX_RESPONSE_BYTES, TYPICAL_OBJECT_BYTES, TYPICAL_ENTRY_BYTES = 1 << 20, 1 << 10, 1 << 8
+#: If no outstanding request gets a response for this long, the replicas that failed earlier are tried again.
+MAX_WAIT_SECONDS = 1.0
+
+#: The signature of `RecordCache.unchanged_since`.
+UnchangedSince = Callable[[bytes, bytes], bytes]
+
+
+class State(enum.Enum):
+    ASKING = "wait for the replica that got the latest request, until it is time to hedge"
+    WAITING = "wait for any replica that has not responded yet"
+    PAUSING = "wait before the next round"
+
+
+ASKING, WAITING, PAUSING = State  # a global is faster to read than a member of an enum
+
+
+def estimate_response_bytes(call: Call) -> int:
+    """Estimate how large the response to `call` can be. Returns 0 for calls whose responses are usually small."""
+    request = call.message
+    match call.kind:
+        case "read_transactions" | "current_records":
+            return int(request.max_bytes)
+        case "load_many":
+            return min(MAX_RESPONSE_BYTES, (len(request.oids) + request.follow) * TYPICAL_OBJECT_BYTES)
+        case "history":
+            return min(MAX_RESPONSE_BYTES, request.size * TYPICAL_ENTRY_BYTES)
+        case "transaction_log":
+            return min(MAX_RESPONSE_BYTES, request.count * TYPICAL_ENTRY_BYTES)
+        case "load_serial" if request.piece:
+            return MAX_RESPONSE_BYTES
+    return 0
+
+
+def load_flow(
+    context: Context, request: pb.LoadBefore, timeout: float, unchanged_since: UnchangedSince | None = None
+) -> Flow:
+    """Return the flow that loads one object.
+
+    A lagging replica is only required to have applied the object's latest change. Without a quorum, it may never
+    learn that later transactions are committed.
+    """
+
+    def lagging() -> Call:
+        less = pb.LoadBefore()
+        less.CopyFrom(request)
+        if unchanged_since is not None:
+            less.at_least = unchanged_since(request.oid, request.at_least)
+            less.ClearField("siblings")  # the siblings may have changed after that tid
+        return Call("load_before", less)
+
+    call = new_tuple(Call, ("load_before", request, NO_PARTS, 0))
+    return read_flow(context, call, request.at_least, timeout, lagging=lagging)
+
+
+def read_flow(
+    context: Context,
+    call: Call,
+    at_least: bytes,
+    timeout: float,
+    *,
+    leader_first: bool = False,
+    lagging: Callable[[], Call] | None = None,
+) -> Flow:
+    """Send `call` to any replica that has applied `at_least`, and return the first usable response.
+
+    If a replica rejects the call, disconnects or is slow, the next replica is tried. A slow replica's response is
+    still accepted. No other replica is tried while a large response is arriving, because a slow network would have
+    to carry it twice. After trying all replicas, the flow backs off and starts over. A busy replica is not retried
+    before the time that it requested.
+
+    `leader_first` prefers the leader. `lagging` builds the call for a replica that is not known to have applied
+    `at_least`. Raises ClientDisconnected or StorageBusy after `timeout` seconds.
+    """
+    progress = _Read(context, call, at_least, timeout, leader_first, lagging)
+    step = progress.choose_step()
+    while True:
+        outcome = yield step
+        if type(outcome) is Response and (not outcome.event.HasField("failure") or progress.is_final(outcome)):
+            return outcome.event
+        step = progress.on_input(outcome)
+
+
+class _Read:
+    """The variables of one `read_flow`, and its transitions, each of which returns the next step."""
+
+    _state: State
+    _target: Replica  # the recipient of the latest request
+    _has_sent = False
+    _received_bytes = 0  # how much of the target's response had arrived at the latest timeout
+    _last_busy: pb.Failure | None = None
+    _backoff: Backoff | None = None  # created for the first pause, which most calls never reach
+    _had_internal_error: frozenset[str] = frozenset()
+
+    def __init__(
+        self,
+        context: Context,
+        call: Call,
+        at_least: bytes,
+        timeout: float,
+        leader_first: bool,
+        lagging: Callable[[], Call] | None,
+    ) -> None:
+        self._context = context
+        self._call = call
+        self._at_least = at_least
+        self._deadline = context.clock() + timeout
+        self._leader_first = leader_first
+        self._lagging = lagging
+        self._tried: set[str] = set()  # in this round
+        self._outstanding: set[str] = set()
+        self._busy_until: dict[str, float] = {}  # when each busy replica may be retried
+
+    def choose_step(self, *, may_hedge: bool = True) -> Step:
+        """Enter the next state. Raises the timeout error once the deadline has passed."""
+        context, call, at_least = self._context, self._call, self._at_least
+        table, left = context.table, self._deadline - context.clock()
+        if left <= 0:
+            raise self._explain_timeout()
+        is_load = call.kind == "load_before"
+        if not may_hedge:
+            target = None
+        elif is_load and not self._tried:
+            target = table.choose_sticky_reader(at_least)
+        else:
+            target = table.choose_reader(
+                at_least, self._tried, leader_first=self._leader_first, leader_last=call.kind in SCAN_CALLS
+            )
+        if target is None:
+            self._state = WAITING if self._outstanding else PAUSING
+            return Step(None, min(left, MAX_WAIT_SECONDS if self._outstanding else self._choose_pause()))
+        if self._has_sent:
+            context.count_retry(call.kind)
+            self._received_bytes = 0
+        self._state, self._target, self._has_sent = ASKING, target, True
+        self._tried.add(target.address)
+        self._outstanding.add(target.address)
+        request = call if self._lagging is None or target.applied_tid >= at_least else self._lagging()
+        delay = table.hedge_delay(target, 0 if is_load else estimate_response_bytes(call))
+        send = new_tuple(Send, (target.address, request, 0))
+        return new_tuple(Step, (send, delay if delay < left else left, False))
+
+    def is_final(self, rejection: Response) -> bool:
+        """Return whether a rejection ends the flow.
+
+        A replica's first internal error does not, because only its own copy of a record may be corrupt.
+        """
+        reason = rejection.event.failure.reason
+        is_repeated_error = reason == pb.INTERNAL and rejection.address in self._had_internal_error
+        return is_repeated_error or reason not in READ_RETRY_REASONS
+
+    def on_input(self, outcome: FlowInput) -> Step:
+        """Handle an input that does not end the flow."""
+        if self._state is PAUSING:
+            self._tried = self._list_busy()
+        match outcome:
+            case Response(address, event):
+                self._record_rejection(address, event.failure)
+            case StreamLost(address):
+                self._outstanding.discard(address)
+            case Signal.TOPOLOGY_CHANGED:
+                return self.choose_step(may_hedge=not self._outstanding)
+            case Signal.TIMEOUT if self._state is ASKING:
+                return self._wait_for_rest() or self.choose_step()
+            case Signal.TIMEOUT:
+                self._tried = (self._tried & self._outstanding) | self._list_busy()
+        return self.choose_step()
+
+    def _record_rejection(self, address: str, failure: pb.Failure) -> None:
+        context = self._context
+        self._outstanding.discard(address)
+        if failure.reason == pb.BUSY:
+            self._last_busy = failure
+            context.count_rejection(failure.reason)
+            self._busy_until[address] = context.clock() + retry_after_seconds(failure, context.random)
+        elif failure.reason == pb.INTERNAL:
+            self._had_internal_error |= {address}
+
+    def _wait_for_rest(self) -> Step | None:
+        """Continue in the state ASKING if more of the target's response has arrived since the previous timeout."""
+        received, left = self._target.partial_bytes(), self._deadline - self._context.clock()
+        if received in (0, self._received_bytes) or left <= 0:
+            return None
+        self._received_bytes = received
+        return Step(None, min(left, self._context.table.hedge_delay(self._target)))
+
+    def _choose_pause(self) -> float:
+        """Return the next backoff, or if all replicas are busy, at least the time until one may be retried."""
+        self._backoff = self._backoff or Backoff()
+        pause, now = self._backoff.next(self._context.random), self._context.clock()
+        if all(self._busy_until.get(each.address, 0.0) > now for each in self._context.table.connected()):
+            return max(pause, min(self._busy_until.values(), default=0.0) - now)
+        return pause
+
+    def _list_busy(self) -> set[str]:
+        now = self._context.clock()
+        return {address for address, until in self._busy_until.items() if until > now}
+
+    def _explain_timeout(self) -> Exception:
+        if self._last_busy is not None and not self._outstanding:
+            return leader_timeout_error(self._last_busy, self._call.kind, self._context.table)
+        return read_timeout_error(self._call.kind, self._context.table, self._at_least)
