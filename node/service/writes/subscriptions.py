@@ -11,7 +11,7 @@ from functools import partial
 
 from raftstorage.node.diagnostics.backups import find_deadline
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.sites.sites import MAX_SITE_ADDRESS_LENGTH
+from raftstorage.node.engine.sites.rules import MAX_SITE_ADDRESS_LENGTH
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.admission import WriteKind

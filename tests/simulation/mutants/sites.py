@@ -13,6 +13,7 @@ from raftstorage.client.cluster.snapshots.invalidations import Discontinuity, In
 from raftstorage.client.cluster.streams import replicas
 from raftstorage.client.errors import CommitLostInFailover, CommitOutcomeUnknown
 from raftstorage.node.engine.gaps import Gaps
+from raftstorage.node.engine.sites.rules import SiteRules
 from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.ops.sites import fencing, promote, sources
@@ -123,12 +124,12 @@ def fences_a_site_for_a_second_successor() -> Iterator[None]:
         stop = pb.Stop(takeover=takeover, site=fencing.addresses_of(target), promoted=promoted + 1)
         return set_site_role(site, pb.Stand(stop=stop))
 
-    def stop(self: Sites, request: pb.Stop, role: SiteRole) -> Any:
+    def stop(self: SiteRules, request: pb.Stop, role: SiteRole) -> Any:
         role.site = request.site if role.stopped else role.site
         return original_stop(self, request, role)
 
-    original_stop = Sites._stop
-    with mock.patch.object(promote, "_fence_for_switchover", fence), mock.patch.object(Sites, "_stop", stop):
+    original_stop = SiteRules._fence
+    with mock.patch.object(promote, "_fence_for_switchover", fence), mock.patch.object(SiteRules, "_fence", stop):
         yield
 
 
