@@ -23,11 +23,10 @@ from raftstorage.client.errors import (
     ClusterRolledBack,
     CommitLostInFailover,
     NoSuchDatabase,
-    ProtocolMismatch,
-    WrongCluster,
 )
-from raftstorage.client.routing import balancer, retry
+from raftstorage.client.routing import balancer, handshake, retry
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.handshake import Timeline
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body, LargeBody, body_size
 from raftstorage.client.routing.relays import list_routes
@@ -39,7 +38,7 @@ from raftstorage.proto.addresses import FallbackName, parse_addresses
 from raftstorage.proto.databases import MAX_NAME_CHARS, is_default_name
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.dialing import record_ip_hint
-from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
+from raftstorage.proto.versions import Range
 
 from ..loop import Result
 from ..metrics import ConnectionStats, Metrics
@@ -403,48 +402,45 @@ class Replicas:
         return hello
 
     def on_connected(self, connection: Connection, welcome: pb.Welcome) -> None:
-        address = connection.replica.address
-        theirs = supported_range(welcome.protocol_version, welcome.min_protocol_version)
-        protocol = negotiate_version(PROTOCOL, theirs)
-        if protocol is None:
-            raise ProtocolMismatch(
-                f"{address} supports protocol {format_range(theirs)}, but this client supports "
-                f"{format_range(PROTOCOL)}"
-            )
-        connection.protocol = protocol
-        if self.cluster_id and welcome.cluster_id != self.cluster_id:
-            raise WrongCluster(f"{address} belongs to cluster {welcome.cluster_id}, not to {self.cluster_id}")
-        addresses = {member.node_id: member.address for member in welcome.leader.members if member.ip}
-        if address in addresses.values() and addresses.get(welcome.node_id, address) != address:
-            # Reconnect, or this connection would take the place of the member that has this address.
-            raise EOFError(f"{address} leads to an outdated IP address, which node {welcome.node_id} has now")
-        is_first = not (self.cluster_id or self._started)
-        if is_first and len(welcome.leader.members) == 1 and self._has_pending_addresses(connection):
-            # A member that lost its disk and was restarted alone forms a separate, empty one-node cluster.
-            raise EOFError(
-                f"{address} is a one-node cluster; waiting for the other addresses, which may belong to a "
-                "larger cluster"
-            )
-        if welcome.set_back or (self.history and welcome.leader.history not in ("", self.history)):
-            self._adopt_timeline(connection, welcome)
-        if not welcome.set_back and self._may_be_rolled_back(connection, welcome):
-            if connection.after_tid != self._invalidations.latest:
-                raise EOFError(f"{address} checked a tid that this client has since passed; reconnecting")
-            log.warning(
-                "%s was packed while this client was disconnected, so the client's last transaction %s cannot be "
-                "verified; clearing the cache, and failing open transactions with a retryable error",
-                address, connection.after_tid.hex(),
-            )  # fmt: skip
-            self._reset_others(connection)
-            self._resume_after_rollback(connection, welcome)
+        """Carry out what `handshake.py` decides about the node."""
+        connection.protocol = handshake.choose_protocol(connection.replica.address, PROTOCOL, welcome)
+        client = self._describe_client(connection)
+        handshake.check_identity(client, welcome)
+        timeline = handshake.compare_timelines(client, welcome)
+        if timeline is not Timeline.SAME:
+            self._adopt_timeline(connection, welcome, timeline)
+        if timeline is not Timeline.ROLLED_BACK and handshake.is_history_unverifiable(client, welcome):
+            self._discard_unverifiable_history(connection, welcome)
         if not self._started or welcome.last_tid <= self._invalidations.latest:
             self._record_epoch(welcome.last_tid, welcome.epoch)
-        if self._started and not connection.after_tid and welcome.last_tid > self._invalidations.accepted:
-            # Reconnect, so that the next Hello includes the tid at which the invalidations must start.
-            raise EOFError(f"the invalidation stream from {address} would skip transactions; reconnecting")
+        handshake.check_invalidations(self._describe_client(connection), welcome)  # a rollback moves the client
         if connection.after_tid and welcome.packed > self._invalidations.accepted:
             self._invalidations.record_gap(welcome.packed)  # the stream omits deletions that a pack has removed
-        self.refused.pop(address, None)
+        self._accept_node(connection, welcome)
+        self._warn_about_settings(connection.replica.address, welcome)
+        self._notify_changed()
+        self._update_site(welcome.leader)
+
+    def _describe_client(self, connection: Connection) -> handshake.ClientState:
+        others = [replica for replica in self.table.connected() if replica is not connection.replica]
+        dialed = (each.replica for each in self.connections.values() if each is not connection)
+        return handshake.ClientState(
+            address=connection.replica.address,
+            after_tid=connection.after_tid,
+            cluster_id=self.cluster_id,
+            timeline_id=self.history,
+            is_started=self._started,
+            latest=self._invalidations.latest,
+            accepted=self._invalidations.accepted,
+            gap_end=self._invalidations.gap_end,
+            other_tids=tuple(replica.applied_tid for replica in others),
+            is_leader_connected=self.table.leader() in others,
+            has_pending_addresses=any(not (each.connected or each.last_error) for each in dialed),
+        )
+
+    def _accept_node(self, connection: Connection, welcome: pb.Welcome) -> None:
+        """Record what an accepted node reports about itself and the cluster."""
+        self.refused.pop(connection.replica.address, None)
         # The database exists now, so earlier reports that it is missing are outdated.
         self.refused = {at: error for at, error in self.refused.items() if not isinstance(error, NoSuchDatabase)}
         self.cluster_id = welcome.cluster_id
@@ -459,6 +455,9 @@ class Replicas:
         self._update_limits()
         self._drop_duplicate(connection.replica)
         self._update_leader(welcome.leader, welcome.node_id)
+
+    def _warn_about_settings(self, address: str, welcome: pb.Welcome) -> None:
+        """Warn once each if the client's zone or its storage name has no effect on this cluster."""
         if not self._warned_about_zone and (warning := self.table.zone_warning()):
             self._warned_about_zone = True
             log.warning("%s", warning)
@@ -470,8 +469,6 @@ class Replicas:
                 "`storage` key, or give the default database that name with `raftstorage database rename`",
                 address, self.database,
             )  # fmt: skip
-        self._notify_changed()
-        self._update_site(welcome.leader)
 
     def _update_site(self, leader: pb.Leader) -> None:
         reported = Site(self.cluster_id, leader)
@@ -479,11 +476,6 @@ class Replicas:
         if self.site.accepts_writes:
             self._last_primary = self.site
         self._switch_site_if_promoted()
-
-    def _has_pending_addresses(self, connection: Connection) -> bool:
-        """Return whether some other address has neither connected nor failed yet."""
-        others = (each for each in self.connections.values() if each is not connection)
-        return any(not (each.replica.connected or each.replica.last_error) for each in others)
 
     def _update_limits(self) -> None:
         """Use the smallest size limits of all connected nodes, because any of them can become the next leader."""
@@ -493,59 +485,30 @@ class Replicas:
             self.limits.max_record_bytes = min(filter(None, records), default=0)
             self.limits.max_transaction_bytes = min(filter(None, transactions), default=0)
 
-    def _adopt_timeline(self, connection: Connection, welcome: pb.Welcome) -> None:
-        """Handle a node that has a different timeline id, or is missing transactions that this client has seen.
-
-        The node is accepted if its timeline continues the client's: either under a new id, or from an older state
-        to which the whole cluster was rolled back. Raises WrongCluster if the node holds a different database, or
-        if it is the only node that was rolled back.
-        """
+    def _adopt_timeline(self, connection: Connection, welcome: pb.Welcome, timeline: Timeline) -> None:
+        """Continue on the node's timeline, which has a new id or was rolled back."""
         address, seen = connection.replica.address, self._invalidations.latest
-        others = [replica for replica in self.table.connected() if replica is not connection.replica]
-        leader = welcome.leader
-        theirs, mine = leader.history or "(unnamed)", self.history or "(unnamed)"
-        # A restored state may have no timeline id, because the id is assigned only once all members support it.
-        known = ("", leader.history, *leader.past)
-        if (leader.history and self.history not in known) or welcome.last_tid == Z64:
-            raise WrongCluster(
-                f"{address} holds a different database: it has timeline {theirs} up to transaction "
-                f"{welcome.last_tid.hex()}, but this client has seen timeline {mine} up to {seen.hex()}"
-            )
-        # If another node has the transactions, this node may just be lagging.
-        kept = welcome.set_back and any(other.applied_tid >= seen for other in others)
-        if others and (kept or self.table.leader() in others or not leader.node_id):
-            raise WrongCluster(
-                f"{address} was rolled back or has diverged from the other nodes: it is missing "
-                f"transaction {seen.hex()}"
-                if welcome.set_back
-                else f"{address} has timeline {theirs}, but the other nodes have {mine}"
-            )
+        theirs, mine = map(handshake.describe_timeline, (welcome.leader.history, self.history))
         self._reset_others(connection)
-        if not welcome.set_back:
+        if timeline is Timeline.RENAMED:
             log.info("the database at %s continues with timeline %s (previously %s)", address, theirs, mine)
             return
         log.warning(
             "the cluster was rolled back: %s has timeline %s up to transaction %s; discarding the "
             "state that this client had from timeline %s up to %s",
-            address,
-            theirs,
-            welcome.last_tid.hex(),
-            mine,
-            seen.hex(),
-        )
-        self.history, self.limits, self.site = leader.history, pb.Welcome(), None
+            address, theirs, welcome.last_tid.hex(), mine, seen.hex(),
+        )  # fmt: skip
+        self.history, self.limits, self.site = welcome.leader.history, pb.Welcome(), None
         self._resume_after_rollback(connection, welcome)
 
-    def _may_be_rolled_back(self, connection: Connection, welcome: pb.Welcome) -> bool:
-        """Return whether a pack has passed this client's last transaction, and no epoch proves that it survived.
-
-        A client that is only opening with a cache file has no snapshots yet, and the gap clears its cache.
-        """
-        return (
-            bool(self.cluster_id and connection.after_tid)
-            and welcome.common_tid != connection.after_tid != Z64
-            and max(self._invalidations.latest, self._invalidations.gap_end) < welcome.packed <= welcome.last_tid
-        )
+    def _discard_unverifiable_history(self, connection: Connection, welcome: pb.Welcome) -> None:
+        log.warning(
+            "%s was packed while this client was disconnected, so the client's last transaction %s cannot be "
+            "verified; clearing the cache, and failing open transactions with a retryable error",
+            connection.replica.address, connection.after_tid.hex(),
+        )  # fmt: skip
+        self._reset_others(connection)
+        self._resume_after_rollback(connection, welcome)
 
     def _record_epoch(self, tid: bytes, epoch_id: bytes) -> None:
         if epoch_id and tid > self._epoch_tid:

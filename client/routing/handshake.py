@@ -1,0 +1,141 @@
+"""Decides whether a client can use a node that has answered its Hello. There is no I/O here.
+
+`check_identity` comes first. `compare_timelines` and `is_history_unverifiable` then say whether the client can
+keep what it has read, and `check_invalidations` whether the node's stream continues where the client is. A check
+raises a ClusterError to refuse the node, or `Reconnect` if a new handshake can succeed.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+from raftstorage.client.errors import ProtocolMismatch, WrongCluster
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+from raftstorage.proto.versions import Range, format_range, negotiate_version, supported_range
+
+
+class Reconnect(EOFError):
+    """Ends a session whose handshake must be repeated. The node has not been refused."""
+
+
+class ClientState(NamedTuple):
+    """What the client knows when a node's Welcome arrives.
+
+    Attributes:
+        address: The address of the node.
+        after_tid: The tid that the client sent in its Hello, or b"".
+        cluster_id: Empty until the client has accepted a node.
+        timeline_id: Empty if the database has no timeline id yet.
+        is_started: The client has chosen the tid at which its invalidations start.
+        latest: The tid up to which the client has received every transaction.
+        accepted: The same without the client's own commits, so the tid at which a stream must continue.
+        gap_end: The end of the latest gap in the client's invalidations.
+        other_tids: The latest applied tid of each other connected node.
+        is_leader_connected: The leader is one of the other connected nodes.
+        has_pending_addresses: Some other address has neither connected nor failed yet.
+    """
+
+    address: str
+    after_tid: bytes
+    cluster_id: str
+    timeline_id: str
+    is_started: bool
+    latest: bytes
+    accepted: bytes
+    gap_end: bytes
+    other_tids: tuple[bytes, ...]
+    is_leader_connected: bool
+    has_pending_addresses: bool
+
+
+class Timeline(enum.Enum):
+    """How a node's timeline relates to the client's."""
+
+    SAME = "the node has the client's timeline"
+    RENAMED = "the client's timeline continues under a new id"
+    ROLLED_BACK = "the whole cluster was rolled back to an older state"
+
+
+def choose_protocol(address: str, supported: Range, welcome: pb.Welcome) -> int:
+    """Return the highest protocol version that both sides support, or raise ProtocolMismatch."""
+    theirs = supported_range(welcome.protocol_version, welcome.min_protocol_version)
+    if (protocol := negotiate_version(supported, theirs)) is None:
+        raise ProtocolMismatch(
+            f"{address} supports protocol {format_range(theirs)}, but this client supports "
+            f"{format_range(supported)}"
+        )
+    return protocol
+
+
+def check_identity(client: ClientState, welcome: pb.Welcome) -> None:
+    """Check that the node belongs to the client's cluster, and is the member that has this address."""
+    address = client.address
+    if client.cluster_id and welcome.cluster_id != client.cluster_id:
+        raise WrongCluster(f"{address} belongs to cluster {welcome.cluster_id}, not to {client.cluster_id}")
+    addresses = {member.node_id: member.address for member in welcome.leader.members if member.ip}
+    if address in addresses.values() and addresses.get(welcome.node_id, address) != address:
+        # Otherwise this connection would take the place of the member that has this address.
+        raise Reconnect(f"{address} leads to an outdated IP address, which node {welcome.node_id} has now")
+    is_first = not (client.cluster_id or client.is_started)
+    if is_first and len(welcome.leader.members) == 1 and client.has_pending_addresses:
+        # A member that lost its disk and was restarted alone forms a separate, empty one-node cluster.
+        raise Reconnect(
+            f"{address} is a one-node cluster; waiting for the other addresses, which may belong to a "
+            "larger cluster"
+        )
+
+
+def describe_timeline(timeline_id: str) -> str:
+    return timeline_id or "(unnamed)"
+
+
+def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
+    """Return how the node's timeline continues the client's.
+
+    Raises WrongCluster if the node holds a different database, or if it is the only node that was rolled back.
+    """
+    leader, is_rolled_back = welcome.leader, welcome.set_back
+    if not is_rolled_back and (not client.timeline_id or leader.history in ("", client.timeline_id)):
+        return Timeline.SAME
+    theirs, mine = describe_timeline(leader.history), describe_timeline(client.timeline_id)
+    # A restored state may have no timeline id, because the id is assigned only once all members support it.
+    known = ("", leader.history, *leader.past)
+    if (leader.history and client.timeline_id not in known) or welcome.last_tid == Z64:
+        raise WrongCluster(
+            f"{client.address} holds a different database: it has timeline {theirs} up to transaction "
+            f"{welcome.last_tid.hex()}, but this client has seen timeline {mine} up to {client.latest.hex()}"
+        )
+    # If another node has the transactions, this node may just be lagging.
+    is_kept = is_rolled_back and any(tid >= client.latest for tid in client.other_tids)
+    if client.other_tids and (is_kept or client.is_leader_connected or not leader.node_id):
+        raise WrongCluster(
+            f"{client.address} was rolled back or has diverged from the other nodes: it is missing "
+            f"transaction {client.latest.hex()}"
+            if is_rolled_back
+            else f"{client.address} has timeline {theirs}, but the other nodes have {mine}"
+        )
+    return Timeline.ROLLED_BACK if is_rolled_back else Timeline.RENAMED
+
+
+def is_history_unverifiable(client: ClientState, welcome: pb.Welcome) -> bool:
+    """Return whether a pack has passed the client's last transaction, and no epoch proves that it survived.
+
+    A client that is only opening with a cache file has no snapshots yet, and the gap clears its cache. Raises
+    Reconnect if the client has received later transactions since its Hello, which the node may be able to verify.
+    """
+    is_unverifiable = (
+        bool(client.cluster_id and client.after_tid)
+        and welcome.common_tid != client.after_tid != Z64
+        and max(client.latest, client.gap_end) < welcome.packed <= welcome.last_tid
+    )
+    if is_unverifiable and client.after_tid != client.latest:
+        raise Reconnect(f"{client.address} checked a tid that this client has since passed; reconnecting")
+    return is_unverifiable
+
+
+def check_invalidations(client: ClientState, welcome: pb.Welcome) -> None:
+    """Raise Reconnect if the Hello had no tid yet, and the node's stream starts after the client's position."""
+    if client.is_started and not client.after_tid and welcome.last_tid > client.accepted:
+        raise Reconnect(f"the invalidation stream from {client.address} would skip transactions; reconnecting")
