@@ -309,16 +309,18 @@ class DatabaseStatus(_message.Message):
     def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., number: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., objects: _Optional[int] = ..., bytes: _Optional[int] = ..., clients: _Optional[int] = ..., packed: _Optional[bytes] = ..., pack_wanted: _Optional[bytes] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., quota: _Optional[int] = ..., offloaded_bytes: _Optional[int] = ..., holds_writers: _Optional[bool] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., renames: _Optional[int] = ..., named_at: _Optional[float] = ..., held_jobs: _Optional[_Iterable[_Union[HeldJob, _Mapping]]] = ...) -> None: ...
 
 class HeldJob(_message.Message):
-    __slots__ = ("job", "cause", "seconds", "subscriber")
+    __slots__ = ("job", "cause", "seconds", "subscriber", "is_advisory")
     JOB_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     SECONDS_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIBER_FIELD_NUMBER: _ClassVar[int]
+    IS_ADVISORY_FIELD_NUMBER: _ClassVar[int]
     job: str
     cause: int
     seconds: float
     subscriber: str
-    def __init__(self, job: _Optional[str] = ..., cause: _Optional[int] = ..., seconds: _Optional[float] = ..., subscriber: _Optional[str] = ...) -> None: ...
+    is_advisory: bool
+    def __init__(self, job: _Optional[str] = ..., cause: _Optional[int] = ..., seconds: _Optional[float] = ..., subscriber: _Optional[str] = ..., is_advisory: _Optional[bool] = ...) -> None: ...
 
 class ChangeDatabasesRequest(_message.Message):
     __slots__ = ("request_id", "create", "rename", "drop", "set_quota", "initial_restore", "dry_run")
