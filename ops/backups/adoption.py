@@ -8,12 +8,15 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls.admin import list_subscriptions, report_refusal
 from raftstorage.ops.admin.databases import list_names
 from raftstorage.ops.backups.backup_set import BackupSet, is_backup_set
 from raftstorage.ops.backups.source_site import check_ancestry, needs_adoption
+from raftstorage.ops.backups.subscribers import BACKUP_ID_CHARACTERS
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto.addresses import is_embedded, join_database
+from raftstorage.proto.storage_pb2 import Delay
 
 
 def adopt_backups(location: str, addresses: str, timeout: float, *, dry_run: bool) -> tuple[list[str], list[str]]:
@@ -45,8 +48,14 @@ def adopt_backups(location: str, addresses: str, timeout: float, *, dry_run: boo
 def _adopt(archive: Archive, cluster: Cluster, *, dry_run: bool) -> bool:
     """Return whether a backup needs the adoption. Raises the errors of `check_ancestry`."""
     check_ancestry(archive, cluster, read_position(cluster))
-    if not needs_adoption(archive.manifest, cluster):
-        return False
-    if not dry_run:  # each timeline numbers its own pack events
+    is_needed = needs_adoption(archive.manifest, cluster)
+    if dry_run:
+        return is_needed
+    if is_needed:  # each timeline numbers its own pack events
         archive.publish(lambda old: replace(old, history=cluster.history, origin=cluster.site.origin, packs=0))
-    return True
+    # `status` would otherwise ask for the adoption until the next run, which may be a day later.
+    backup_id = archive.manifest.backup[:BACKUP_ID_CHARACTERS]
+    for each in list_subscriptions(cluster):
+        if each.refusal == Delay.NEEDS_ADOPTION and each.name.endswith(backup_id):
+            report_refusal(cluster, each.name, Delay.NONE)
+    return is_needed

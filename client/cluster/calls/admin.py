@@ -165,6 +165,7 @@ class Subscription(NamedTuple):
         missing: Whether a backup run did not find the backup at its location.
         interval: The seconds between the subscriber's runs, or 0 if they are unknown.
         delay: The cause and the seconds of the `Delay` of a backup's prunes.
+        refusal: The `Delay.Cause` for which a run could not continue the backup, or 0.
     """
 
     name: str
@@ -176,6 +177,7 @@ class Subscription(NamedTuple):
     missing: bool = False
     interval: float = 0.0
     delay: tuple[int, float] = (0, 0.0)
+    refusal: int = 0
 
 
 class SubscriptionRefused(ClusterError):
@@ -257,6 +259,7 @@ def list_subscriptions(cluster: Cluster) -> list[Subscription]:
             each.missing,
             each.interval,
             (each.delay.cause, each.delay.seconds),
+            each.refusal,
         )
         for each in found.subscriptions.subscriptions
     ]
