@@ -317,6 +317,7 @@ class Node:
         self._supervisor = self._create_supervisor()
         SlowLeaderWatcher(driver, lambda node: bool(self._peer_has_space(node)), self._supervisor.is_job_heavy)
         self._members.restored = restored
+        peers.handshaker.is_new_copy = self._members.is_new_copy
         self._members.founder_instances = (
             directory.metadata.founder_instances if directory.metadata is not None else {}
         )
@@ -495,6 +496,8 @@ class Node:
             except DirectoryError as error:
                 self._fatal(error)
         self._members.record_member_info(reported)
+        if peer.is_new_copy:
+            self._members.record_new_copy(peer.node_id)
         if peer.ip_hints:
             self._storage.broadcast_leader()  # the message carries the IP hints to the clients
 

@@ -32,7 +32,7 @@ class PeerTime(_message.Message):
     def __init__(self, clock: _Optional[float] = ..., age: _Optional[float] = ..., echo: _Optional[float] = ...) -> None: ...
 
 class PeerHello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "to_node_id", "min_protocol_version", "instance", "address", "version", "software", "starts", "history", "past", "ip_hints", "keepalive_ms")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "to_node_id", "min_protocol_version", "instance", "address", "version", "software", "starts", "history", "past", "ip_hints", "keepalive_ms", "is_new_copy")
     class IpHintsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,7 @@ class PeerHello(_message.Message):
     PAST_FIELD_NUMBER: _ClassVar[int]
     IP_HINTS_FIELD_NUMBER: _ClassVar[int]
     KEEPALIVE_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_NEW_COPY_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -68,7 +69,8 @@ class PeerHello(_message.Message):
     past: _containers.RepeatedScalarFieldContainer[str]
     ip_hints: _containers.ScalarMap[str, str]
     keepalive_ms: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ..., keepalive_ms: _Optional[int] = ...) -> None: ...
+    is_new_copy: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ..., keepalive_ms: _Optional[int] = ..., is_new_copy: _Optional[bool] = ...) -> None: ...
 
 class Starts(_message.Message):
     __slots__ = ("history", "number", "marks", "inode", "times", "stopped", "planned")

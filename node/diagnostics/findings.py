@@ -115,8 +115,8 @@ def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         )
         which = (
             f"timeline {' and '.join(given_up)} was abandoned when another node was recovered, so stop its "
-            "nodes (or, if the recovery was a mistake, stop the recovered node before restarting any "
-            "other node)"
+            "nodes (or, if the recovery was a mistake or the other nodes are test copies, stop those before "
+            "restarting any other node)"
             if given_up
             else "check which database has your data, stop the nodes of the other"
         )

@@ -58,6 +58,8 @@ class MembershipManager:
         self._driver = driver
         self._new_timeline_id = new_timeline_id
         self.restored = False
+        self._has_known_leader = False
+        self._copied_peers: dict[int, str] = {}  # node id -> this node's timeline id when the two new copies met
         self.founder_instances: Mapping[int, str] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[None]]] = {}  # index -> (term, the caller's future)
         self._reported: dict[int, Member] = {}  # node id -> what it reported in its handshake
@@ -88,6 +90,24 @@ class MembershipManager:
         """
         reported = self._reported.get(node_id)
         return self.founder_instances.get(node_id, "") if reported is None else reported.instance
+
+    def is_new_copy(self) -> bool:
+        """Return whether this node has started from a copy, and has not known a leader since."""
+        return self.restored and not self._has_known_leader
+
+    def record_new_copy(self, node_id: int) -> None:
+        """Record that a peer is a new copy. That matters only if this node is a new copy too."""
+        if self.is_new_copy():
+            self._copied_peers[node_id] = self.membership.history
+
+    def _is_majority_copied(self) -> bool:
+        """Return whether this node and other new copies formed a majority, so that the originals may still run.
+
+        Nodes that are moved to other disks one at a time are never new copies together.
+        """
+        membership = self.membership
+        peers = {node for node, timeline in self._copied_peers.items() if timeline == membership.history}
+        return bool(peers) and 2 * len({self._driver.node_id, *peers} & membership.voters) > len(membership.voters)
 
     # ---- requested changes ---------------------------------------------------------------------------
 
@@ -192,6 +212,7 @@ class MembershipManager:
 
         This node can no longer know whether the changes will commit.
         """
+        self._has_known_leader |= bool(change.leader)
         if change.role is not Role.LEADER:
             for _term, done in self._waiting.values():
                 if not done.done():
@@ -389,7 +410,12 @@ class MembershipManager:
         unnamed = level >= TIMELINE_FEATURE_LEVEL and (self.restored or not membership.history)
         history = self._new_timeline_id() if unnamed else ""
         if updates or level > membership.level or history:
-            return Change(update=updates, level=level if level > membership.level else 0, history=history)
+            return Change(
+                update=updates,
+                level=level if level > membership.level else 0,
+                history=history,
+                abandons_past=self._is_majority_copied(),
+            )
         return None
 
 

@@ -73,6 +73,7 @@ class PeerInfo:
         history: The peer's timeline id, or empty if it has none.
         ip_hints: The IP addresses of the peer and of its connected peers, by advertised address. Not validated.
         keepalive_seconds: How often the peer promises to send, or 0 if its release makes no promise.
+        is_new_copy: The peer has started from a copy of its directory, and has not known a leader since.
     """
 
     node_id: int
@@ -84,6 +85,7 @@ class PeerInfo:
     history: str = ""
     ip_hints: Mapping[str, str] = field(default_factory=dict)
     keepalive_seconds: float = 0.0
+    is_new_copy: bool = False
 
 
 class Handshaker:
@@ -100,6 +102,7 @@ class Handshaker:
 
     Attributes:
         starts: The start tokens of this node's directory; see `datadir.clone_detection`.
+        is_new_copy: Returns this node's value of `PeerInfo.is_new_copy`.
     """
 
     starts: pb.Starts | None = None
@@ -122,6 +125,7 @@ class Handshaker:
         self._address = address
         self._known_instance = known_instance
         self._clone_detector = CloneDetector()
+        self.is_new_copy: Callable[[], bool] = lambda: False
 
     def hello(self, to_node: int, connected: Iterable[str] = ()) -> pb.PeerHello:
         """Build this node's hello message for `to_node`.
@@ -145,6 +149,7 @@ class Handshaker:
             past=membership.past,
             ip_hints={address: ip for address in (self._address, *connected) if (ip := ip_hint(address))},
             keepalive_ms=round(KEEPALIVE_SECONDS * 1000),
+            is_new_copy=self.is_new_copy(),
         )
 
     def read(self, batch: pb.PeerBatch, dialled_id: int = 0, live: PeerInfo | None = None) -> PeerInfo:
@@ -193,9 +198,17 @@ class Handshaker:
         _check_address(hello)
         software = _printable(hello.software)
         hints = dict(hello.ip_hints) if len(hello.ip_hints) <= MAX_IP_HINTS else {}
-        keepalive = hello.keepalive_ms / 1000
         info = PeerInfo(
-            peer, hello.instance, hello.address, hello.version, software, protocol, hello.history, hints, keepalive
+            peer,
+            hello.instance,
+            hello.address,
+            hello.version,
+            software,
+            protocol,
+            hello.history,
+            hints,
+            hello.keepalive_ms / 1000,
+            hello.is_new_copy,
         )
         self.check_instance(info, live)
         if not self._clone_detector.accept(info.instance, hello.starts):

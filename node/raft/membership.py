@@ -68,6 +68,7 @@ class Change:
         update: New details of existing members. The role, and fields that are empty or 0, stay unchanged.
         level: The feature level to raise the cluster to, or 0 to leave it unchanged.
         history: A new timeline id, or "" to leave it unchanged.
+        abandons_past: Other nodes may continue the timelines before `history`; see `Membership.given_up`.
     """
 
     add: tuple[Member, ...] = ()
@@ -77,6 +78,7 @@ class Change:
     update: tuple[Member, ...] = ()
     level: int = 0
     history: str = ""
+    abandons_past: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,8 @@ class Membership:
         history: The timeline id (32 hex digits), which identifies the cluster's committed history, or "" if
             none has been assigned.
         past: Earlier timeline ids, oldest first.
-        given_up: The ids in `past` that an operator abandoned, although other nodes may still be on them.
+        given_up: The ids in `past` that a recovery, or a start of a majority from copies, has abandoned. Other
+            nodes may still be on them.
     """
 
     members: tuple[Member, ...] = ()
@@ -274,7 +277,7 @@ def apply_change(membership: Membership, change: Change) -> Membership:
         membership.given_up,
     )
     if change.history:
-        after = start_timeline(after, change.history)
+        after = start_timeline(after, change.history, abandons_past=change.abandons_past)
     if not after.voters:
         raise MembershipError("the change would leave the cluster without a voter")
     if after.voters == outgoing:
@@ -286,15 +289,16 @@ def apply_change(membership: Membership, change: Change) -> Membership:
     return after
 
 
-def start_timeline(membership: Membership, history: str) -> Membership:
-    """Return the same membership with the new timeline id `history`.
+def start_timeline(membership: Membership, history: str, *, abandons_past: bool = False) -> Membership:
+    """Return the same membership with the new timeline id `history`. See `Change` for `abandons_past`.
 
     Raises MembershipError if the feature level is below TIMELINE_FEATURE_LEVEL.
     """
     if membership.level < TIMELINE_FEATURE_LEVEL:
         raise MembershipError(f"timeline ids require feature level {TIMELINE_FEATURE_LEVEL} or higher")
     past = (*membership.past, membership.history) if membership.history else membership.past
-    return replace(membership, history=history, past=past[-MAX_PAST_TIMELINES:])
+    past = past[-MAX_PAST_TIMELINES:]
+    return replace(membership, history=history, past=past, given_up=past if abandons_past else membership.given_up)
 
 
 def force_single_member(membership: Membership, node_id: int, version: int, history: str) -> Membership:
@@ -308,8 +312,7 @@ def force_single_member(membership: Membership, node_id: int, version: int, hist
     member = Member(node_id, address=known.address if known is not None else "", version=version)
     highest, level = max(membership.highest_id, node_id), max(membership.level, TIMELINE_FEATURE_LEVEL)
     left = replace(membership, members=(member,), outgoing=frozenset[int](), highest_id=highest, level=level)
-    after = start_timeline(left, history)
-    return replace(after, given_up=after.past)
+    return start_timeline(left, history, abandons_past=True)
 
 
 def leave_joint(membership: Membership) -> Membership:

@@ -113,13 +113,13 @@ def require_same_database(archive: Archive, cluster: Cluster) -> None:
 def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
     """Return whether the cluster may be a test copy of the backup's source, which may still be running.
 
-    A test copy starts in the same way as the survivor of a lost majority, or as a single node that was moved to
-    another disk. Only the operator can tell them apart. These need no confirmation:
+    A test copy starts in the same way as the survivor of a lost majority, or as a cluster whose voters were moved
+    to other disks together. Only the operator can tell them apart. These need no confirmation:
 
     - A secondary site, because it commits nothing of its own.
     - A site that was promoted after the backup's last run, because the promotion is the confirmation.
-    - A cluster in which one of several voters was moved, because that copy runs only with the other voters.
-    - A directory that was moved after an older release's last run, because moving it may be part of the upgrade.
+    - A cluster whose voters were moved one at a time, because each copy has joined the other voters.
+    - A single node that was moved after an older release's last run, because that may be part of the upgrade.
     """
     site, leader = cluster.site, cluster.site.leader
     if not site.accepts_writes or manifest.history in ("", cluster.history):
