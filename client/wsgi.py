@@ -30,7 +30,7 @@ Kind = tuple[str, str]
 
 
 class _Contention(NamedTuple):
-    """The objects that the recent requests of one kind had in common. Only process `pid` can use them."""
+    """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them."""
 
     objects: Mapping[Cluster, Objects]
     attempt_seconds: float
@@ -60,11 +60,17 @@ class _ContentionTable:
         is_valid = known is not None and time.monotonic() < known.expires_at and known.pid == os.getpid()
         return known if is_valid else None
 
-    def record_conflict(self, kind: Kind, objects: Mapping[Cluster, Objects], attempt_seconds: float) -> None:
+    def record_conflict(
+        self, kind: Kind, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float
+    ) -> None:
+        """Add the object that could not be merged, if the attempt wrote it.
+
+        Reserving the attempt's other `objects` would make requests queue whose changes can be merged.
+        """
         with self._lock:
-            known = self.find(kind)
-            common = _intersect(objects, {} if known is None else known.objects) or _intersect(objects, objects)
-            self._renew(kind, common, attempt_seconds)
+            earlier = {} if (known := self.find(kind)) is None else known.objects
+            unmerged = {**earlier, cluster: {conflict_oid: True, **earlier.get(cluster, {})}}
+            self._renew(kind, _intersect(unmerged, {**earlier, cluster: objects}), attempt_seconds)
 
     def record_queueing(self, kind: Kind) -> None:
         with self._lock:
@@ -94,12 +100,12 @@ class _Request:
     def __init__(self, table: _ContentionTable, kind: Kind) -> None:
         self._table = table
         self._kind = kind
-        self._lost: dict[Cluster, Objects] = {}
+        self._has_lost = False
         self._committed: dict[Cluster, Objects] = {}
 
-    def on_conflict(self, cluster: Cluster, objects: Objects, attempt_seconds: float) -> None:
-        self._lost[cluster] = objects
-        self._table.record_conflict(self._kind, self._lost, attempt_seconds)
+    def on_conflict(self, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float) -> None:
+        self._has_lost = True
+        self._table.record_conflict(self._kind, cluster, objects, conflict_oid, attempt_seconds)
 
     def on_wait(self, seconds: float) -> None:
         if seconds >= MIN_QUEUED_SECONDS:
@@ -109,7 +115,7 @@ class _Request:
         self._committed.setdefault(cluster, objects)  # only a request's first transaction has the reservation
 
     def end(self) -> None:
-        if self._committed or not self._lost:
+        if self._committed or not self._has_lost:
             self._table.record_outcome(self._kind, self._committed)
 
 
@@ -117,8 +123,9 @@ class ReservationMiddleware:
     """WSGI middleware that saves the first attempt of requests that would conflict.
 
     A request reserves objects before its first attempt if requests with the same method and view have conflicted
-    or queued in this process within the last ten seconds. It reserves the objects that all of them wrote. GET
-    requests never do so. The Paste filter, for `zope.ini`, is `egg:raftstorage#reservations`.
+    or queued in this process within the last ten seconds. It reserves only objects that they could not merge, and
+    that all of them have written since. GET requests never reserve early. The Paste filter, for `zope.ini`, is
+    `egg:raftstorage#reservations`.
 
     Args:
         application: The WSGI application. It must run its transactions, and their retries, before it returns.

@@ -63,7 +63,9 @@ class Attempt(NamedTuple):
 class RequestObserver(Protocol):
     """Learns what the transactions of a contender's current request do. See `observe_request`."""
 
-    def on_conflict(self, cluster: Cluster, objects: Objects, attempt_seconds: float) -> None: ...
+    def on_conflict(
+        self, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float
+    ) -> None: ...
 
     def on_wait(self, seconds: float) -> None: ...
 
@@ -255,14 +257,19 @@ def begin_commit() -> int:
     return LAST_TICKET if held is None or held.is_expired or not held.ticket else held.ticket
 
 
-def record_lost_attempt(cluster: Cluster, objects: Objects, began_at: float, ended_at: float) -> None:
-    """Remember one database's objects of an attempt that ended in a conflict, with those of earlier attempts."""
+def record_lost_attempt(
+    cluster: Cluster, objects: Objects, conflict_oid: bytes, began_at: float, ended_at: float
+) -> None:
+    """Remember one database's objects of an attempt that ended in a conflict, with those of earlier attempts.
+
+    `conflict_oid` is the object that the ConflictError names, or b"" if the object is in another database.
+    """
     contender = _register_contender()
     if (held := _held.get(contender)) is not None:
         began_at = max(began_at, held.acquired_at)
     seconds = ended_at - began_at
     if (observer := find_observer()) is not None:
-        observer.on_conflict(cluster, objects, seconds)
+        observer.on_conflict(cluster, objects, conflict_oid, seconds)
     previous = Attempt({}) if held is None else held.attempt
     earlier = _lost.get(contender, previous)
     before = earlier.objects.get(cluster, {})

@@ -11,6 +11,7 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.commit import reservations
 from raftstorage.client.storage.commit.reservations import holds_reservation
 from ZODB.POSException import ConflictError
 
@@ -34,6 +35,7 @@ class Site:
         self._nodes, self.db, self._rival = nodes, db, rival
         self.middleware = ReservationMiddleware(self._publish)
         self.before_retry = lambda: None
+        self.reserved_keys = []  # for each attempt of all requests
         with db.transaction() as connection:
             connection.root().update({key: PersistentMapping(n=0) for key in "abc"})
 
@@ -43,14 +45,23 @@ class Site:
                 with self.db.transaction() as connection:
                     environ["reserved"].append(self.count_granted() > environ["granted"])
                     environ["granted"] = self.count_granted()
+                    self.reserved_keys.append(self._list_reserved(connection.root()))
+                    for key in environ["checks"]:
+                        connection.root()[key]._p_activate()
+                        connection.readCurrent(connection.root()[key])
                     for key in environ["writes"]:
                         connection.root()[key]["n"] += 1
                     if attempt < environ["conflicts"]:
                         with ThreadPoolExecutor(1) as pool:
-                            pool.submit(self._interfere, environ["writes"][0]).result()
+                            pool.submit(self._interfere, environ["loses"] or environ["writes"][0]).result()
                 break
             self.before_retry()
         return []
+
+    def _list_reserved(self, root):
+        held = reservations._held.get(threading.current_thread())
+        oids = {} if held is None else held.objects[self.db.storage.cluster]
+        return "".join(key for key in "abc" if root[key]._p_oid in oids)
 
     def _interfere(self, key):
         with self._rival.transaction() as connection:
@@ -63,9 +74,15 @@ class Site:
         registry = self._nodes.nodes[1].metrics.registry
         return registry.get_sample_value("raftstorage_node_queue_items", {"queue": "reservations"})
 
-    def request(self, method="POST", path="/folder/@@edit", writes="a", conflicts=0, attempts=4):
-        """Return for each attempt whether it had a reservation. The first `conflicts` attempts lose."""
+    def request(
+        self, method="POST", path="/folder/@@edit", writes="a", conflicts=0, attempts=4, checks="", loses=""
+    ):
+        """Return for each attempt whether it had a reservation.
+
+        The first `conflicts` attempts lose on the object `loses`, or else on the first object that they write.
+        """
         environ = {"REQUEST_METHOD": method, "PATH_INFO": path, "reserved": [], "granted": self.count_granted()}
+        environ |= {"checks": checks, "loses": loses}
         self.middleware(environ | {"writes": writes, "conflicts": conflicts, "attempts": attempts}, None)
         return environ["reserved"]
 
@@ -99,6 +116,26 @@ def test_only_requests_of_a_contended_kind_reserve(site, method, path, is_reserv
     assert site.request() == [False]
     assert site.request(conflicts=1) == [False, True]
     assert site.request(method, path) == [is_reserved]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "expected"),
+    [
+        pytest.param([("abc", "", "b")], "b", id="the object that was lost"),
+        pytest.param([("ab", "c", "c")], "", id="not an object that was only checked"),
+        pytest.param([("abc", "", "a"), ("abc", "", "b")], "ab", id="each object that was lost"),
+        pytest.param([("ab", "", "a"), ("ab", "c", "c")], "a", id="also after a read conflict"),
+        pytest.param([("ab", "", "a"), ("bc", "", "b")], "b", id="not an object that is no longer written"),
+        pytest.param([("ab", "", "a"), ("bc", "", "")], "", id="not after a save without the object"),
+    ],
+)
+def test_a_first_attempt_reserves_only_what_could_not_be_merged(site, earlier, expected):
+    for writes, checks, loses in earlier:
+        site.request(writes=writes, checks=checks, loses=loses, conflicts=len(loses))
+        if loses:
+            assert set(site.reserved_keys[-1]) >= {*writes, *checks}, "a retry reserves everything"
+    site.request(writes="abc")
+    assert site.reserved_keys[-1] == expected
 
 
 def test_a_get_reserves_only_for_its_retries(site):
