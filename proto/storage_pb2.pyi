@@ -1469,18 +1469,20 @@ class Part(_message.Message):
     def __init__(self, transaction_id: _Optional[bytes] = ..., number: _Optional[int] = ..., transaction: _Optional[bytes] = ...) -> None: ...
 
 class Vote(_message.Message):
-    __slots__ = ("transaction_id", "transaction", "parts", "trace", "ticket")
+    __slots__ = ("transaction_id", "transaction", "parts", "trace", "ticket", "has_merged")
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TRACE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
+    HAS_MERGED_FIELD_NUMBER: _ClassVar[int]
     transaction_id: bytes
     transaction: bytes
     parts: int
     trace: str
     ticket: int
-    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., ticket: _Optional[int] = ...) -> None: ...
+    has_merged: bool
+    def __init__(self, transaction_id: _Optional[bytes] = ..., transaction: _Optional[bytes] = ..., parts: _Optional[int] = ..., trace: _Optional[str] = ..., ticket: _Optional[int] = ..., has_merged: _Optional[bool] = ...) -> None: ...
 
 class VoteReply(_message.Message):
     __slots__ = ("conflicts",)

@@ -3,6 +3,11 @@
 A Vote request checks a transaction for conflicts and locks its objects until the lease expires. A Finish request
 then proposes the transaction to the Raft log. A Commit request does both in one step.
 
+The client merges conflicts and votes again. If that vote has conflicts too, it waits for its objects like any
+other vote, and they stay locked while the client merges, so that no commit overtakes it again. This *merge lock*
+is an entry of `voted` under an id of its own, and ends as a vote does. It adds no deadlock: the transaction holds
+only the locks that its successful vote would hold, and never waits in this database while it holds them.
+
 This module does no I/O. The caller passes in the time (`now`, in monotonic seconds) and the log to propose to.
 Each request comes with a `reply` callback, which is called at most once, immediately or later, with an Event whose
 request id is not set yet.
@@ -56,6 +61,7 @@ from raftstorage.node.transactions.pending import (
     PendingTable,
     PendingTransaction,
     Proposal,
+    merge_lock_id,
 )
 from raftstorage.node.transactions.reservations import ReservationPolicy, ReservationQueue
 from raftstorage.node.transactions.write_hold import WriteHold
@@ -268,7 +274,7 @@ class Coordinator:
     def abort(self, transaction_id: bytes, now: float) -> None:
         """Abort a transaction that is voted or waiting. A transaction that is already proposed is unaffected."""
         self._expired.pop(transaction_id, None)
-        self._wake_waiters(self._drop(transaction_id), now)
+        self._wake_waiters(self._drop(transaction_id) + self._drop(merge_lock_id(transaction_id)), now)
 
     def on_session_closed(self, owner: object, now: float) -> None:
         """Drop the transactions of session `owner` that are not proposed yet, and release their locks.
@@ -514,26 +520,59 @@ class Coordinator:
             elif self.contention.unresolved:
                 self.contention.record_resolved(txn.transaction_id)
             if conflicts and txn.is_vote:
-                txn.reply(pb.Event(vote=pb.VoteReply(conflicts=conflict_failures(conflicts, self._engine))))
-                return False
+                return self._report_conflicts(txn, conflicts, now)
             if final is not None:
                 txn.reply(pb.Event(failure=conflict_failure(final, self._engine)))
                 return False
         if txn.joint is not None:
             self._join(txn, now)
             return False
-        if self.reservations.entries and self.reservations.blocks(txn, txn.ticket):
-            txn.reply(failure_event(pb.RESERVED, "the retry of another transaction has reserved an object"))
-            return False
-        locked_oid = self._locks.try_acquire(txn)
-        if locked_oid is not None:
-            return self._enqueue_waiter(txn, locked_oid, now)
+        if not (txn.has_merged and self._inherit_merge_lock(txn, now)):
+            if self.reservations.entries and self._turn_back_if_reserved(txn):
+                return False
+            if (locked_oid := self._locks.try_acquire(txn)) is not None:
+                return self._enqueue_waiter(txn, locked_oid, now)
         if txn.is_vote:
             self.hold_vote(txn, now)
             txn.reply(vote_accepted())
         elif not self._propose(txn, txn.reply):
             self._wake_waiters(self._locks.release(txn), now)
         return False
+
+    def _report_conflicts(self, txn: PendingTransaction, conflicts: list[Conflict], now: float) -> bool:
+        """Respond to a vote that has conflicts. A vote that has already merged takes a merge lock first.
+
+        Returns True if the vote has to wait for that lock. A read conflict cannot be merged, so it is reported at
+        once. A merge lock is never renewed, and never coarse: a very large vote takes too long to send again.
+        """
+        if (
+            txn.has_merged
+            and not txn.is_coarse
+            and merge_lock_id(txn.transaction_id) not in self.voted
+            and not any(each.is_read_conflict for each in conflicts)
+        ):
+            if self._turn_back_if_reserved(txn):
+                return False
+            if (locked_oid := self._locks.try_acquire(lock := txn.make_merge_lock())) is not None:
+                return self._enqueue_waiter(txn, locked_oid, now)
+            self.hold_vote(lock, now)
+        txn.reply(pb.Event(vote=pb.VoteReply(conflicts=conflict_failures(conflicts, self._engine))))
+        return False
+
+    def _inherit_merge_lock(self, txn: PendingTransaction, now: float) -> bool:
+        """End the transaction's merge lock, if it has one. Return whether `txn` now holds its locks instead."""
+        if (lock := self.voted.pop(merge_lock_id(txn.transaction_id))) is None:
+            return False
+        if self._locks.transfer(lock, txn):
+            return True
+        self._wake_waiters(self._locks.release(lock), now)
+        return False
+
+    def _turn_back_if_reserved(self, txn: PendingTransaction) -> bool:
+        """Reject `txn` if an earlier reservation holds one of its objects, and return whether one does."""
+        if is_reserved := self.reservations.blocks(txn, txn.ticket):
+            txn.reply(failure_event(pb.RESERVED, "the retry of another transaction has reserved an object"))
+        return is_reserved
 
     def _find_conflicts(self, txn: PendingTransaction) -> list[Conflict]:
         commits, check = self._engine.commits, txn.conflict_check

@@ -66,6 +66,18 @@ class LockTable:
             self.acquire(txn)
         return None
 
+    def transfer(self, holder: LockRequest, txn: LockRequest) -> bool:
+        """Pass the locks of `holder` to `txn`, ahead of all waiters. Thread-safe.
+
+        Returns False, having done nothing, unless `txn` needs exactly those locks.
+        """
+        if txn.is_coarse or set(txn.written) != set(holder.written) or set(txn.checked) != set(holder.checked):
+            return False
+        with self._mutex:
+            self._release(holder)
+            self.acquire(txn)
+        return True
+
     def find_blocker(self, txn: LockRequest) -> bytes | None:
         """Return an oid that `txn` has to wait for, or None if all of its objects are available.
 

@@ -294,8 +294,11 @@ class ActiveTransaction:
         """Have the leader check the transaction for conflicts and lock its objects.
 
         Conflicts are resolved in the client, because only the client has the application's classes, and the vote
-        is then repeated. A transaction with an explicit tid is checked by the client instead of voting. Raises
-        ConflictError or ReadConflictError if a conflict cannot be resolved, and VoteTurnedBack.
+        is then repeated. From the second merge on, the leader keeps the objects locked meanwhile, so that other
+        commits cannot overtake the vote for ever. See `Vote.has_merged` in storage.proto.
+
+        A transaction with an explicit tid is checked by the client instead of voting. Raises ConflictError or
+        ReadConflictError if a conflict cannot be resolved, and VoteTurnedBack.
         """
         if self.restoring:
             settled = self._check_conflicts()
@@ -303,19 +306,32 @@ class ActiveTransaction:
         cluster = self.storage.cluster
         reported: set[bytes] = set()
         rounds = 0
-        while rounds < MAX_VOTE_ROUNDS:
-            body, conflicts, voted_at = self._send_vote()
+        while True:
+            has_merged = bool(self._resolved)
+            body, conflicts, voted_at = self._send_vote(has_merged)
             if not conflicts:
                 return VotedTransaction(self, body, voted_at, list(self._resolved))
             # The leader may report only some conflicts per round. After the first round, a round counts only if an
             # already resolved object conflicts again.
             rounds += not reported or any(failure.oid in reported for failure in conflicts)
-            for failure in conflicts:
-                reported.add(failure.oid)
-                if self._resolve(failure):
-                    self._resolved[failure.oid] = None
-        cluster.metrics.count_conflict("write")
-        raise self._conflict_error(conflicts[0])
+            try:
+                for failure in conflicts:
+                    reported.add(failure.oid)
+                    if self._resolve(failure):
+                        self._resolved[failure.oid] = None
+                if rounds >= MAX_VOTE_ROUNDS:
+                    cluster.metrics.count_conflict("write")
+                    raise self._conflict_error(conflicts[0])
+            except BaseException:
+                if has_merged:  # the caller may do other work before it aborts or votes again
+                    self.withdraw(voted_at)
+                raise
+
+    def withdraw(self, address: str) -> None:
+        """Release the locks that the leader at `address` holds for the transaction, which may vote again."""
+        self.storage.cluster.notify(address, Call("abort", pb.Abort(transaction_id=self.transaction_id)))
+        # The leader refuses an aborted id. A new id is safe, because nothing was proposed under the old one.
+        self.transaction_id = os.urandom(16)
 
     def commit(self, callback: Callable[[bytes], object]) -> tuple[bytes, list[bytes]]:
         """Commit in one phase. Return the tid, and the oids whose conflicts were resolved.
@@ -360,7 +376,7 @@ class ActiveTransaction:
                     resolved.append(oid)
         return resolved
 
-    def _send_vote(self) -> tuple[Body, Sequence[pb.Failure], str]:
+    def _send_vote(self, has_merged: bool = False) -> tuple[Body, Sequence[pb.Failure], str]:
         """Send the vote. Return the body, the conflicts that the leader found, and the leader's address."""
         cluster, left = self.storage.cluster, MAX_UPLOAD_ATTEMPTS
         while True:
@@ -369,17 +385,17 @@ class ActiveTransaction:
             node = cluster.local_node
             if node is not None and isinstance(body, bytes) and (address := self._vote_local(node, body)):
                 return body, (), address
+            call = vote_call(self.transaction_id, body, self.ticket)
+            call.message.has_merged = has_merged
             try:
-                event, address = (cluster.tracing or cluster).call_leader(
-                    vote_call(self.transaction_id, body, self.ticket), epoch=self.epoch
-                )
+                event, address = (cluster.tracing or cluster).call_leader(call, epoch=self.epoch)
             except ClusterError as error:
                 _raise_if_turned_back(error)
                 left -= 1
                 if not left or not self.prepare_retry(error):
                     raise to_zodb_error(error) from error
             else:
-                self._vote_sent = not event.vote.conflicts  # without conflicts, the leader now holds locks
+                self._vote_sent = has_merged or not event.vote.conflicts  # otherwise nothing is locked
                 return body, event.vote.conflicts, address
 
     def _vote_local(self, node: LocalNode, body: bytes) -> str:
@@ -536,9 +552,8 @@ class VotedTransaction:
 
     def withdraw(self) -> None:
         """Release the vote's locks at the leader until `repeat` is called."""
-        self.cluster.notify(self._voted_at, Call("abort", pb.Abort(transaction_id=self.transaction_id)))
-        # The leader refuses an aborted id. A new id is safe, because nothing was proposed under the old one.
-        self.transaction_id = self.active.transaction_id = os.urandom(16)
+        self.active.withdraw(self._voted_at)
+        self.transaction_id = self.active.transaction_id
 
     def repeat(self) -> None:
         """Vote again after `withdraw`.

@@ -179,6 +179,7 @@ class WriteHandlers:
         if isinstance(request, pb.Commit) and request.HasField("joint"):
             txn.joint = copy(request.joint)  # a reference would keep the whole request in memory
         txn.ticket = request.ticket
+        txn.has_merged = isinstance(request, pb.Vote) and request.has_merged
         self._coordinator.begin(txn, begun)
         self.schedule_work()
 

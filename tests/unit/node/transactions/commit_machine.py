@@ -246,7 +246,12 @@ class CommitMachine(RuleBasedStateMachine):
     def submit_body(self, coordinator: Coordinator, votes: bool, reply: Reply, body: bytes) -> None:
         """Deliver a vote or commit to a coordinator."""
         found = pb.Transaction.FromString(body)
-        coordinator.begin(PendingTransaction(reply.owner, reply.txn.identity, found, body, reply, votes), self.now)
+        self.submit(coordinator, PendingTransaction(reply.owner, reply.txn.identity, found, body, reply, votes))
+
+    def submit(self, coordinator: Coordinator, work: PendingTransaction) -> None:
+        """Every second transaction claims to have merged, so that its conflicts take merge locks."""
+        work.has_merged = work.is_vote and int(work.transaction_id) % 2 == 1
+        coordinator.begin(work, self.now)
 
     def body_of(self, command: pb.Command) -> bytes:
         """Return the transaction that a log entry commits."""

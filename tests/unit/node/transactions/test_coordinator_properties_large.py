@@ -49,9 +49,8 @@ class LargeCommitMachine(CommitMachine):
             return
         parts = collect_parts(reply.txn.identity, bodies, rest)
         found = pb.Transaction.FromString(rest)
-        coordinator.begin(
-            PendingTransaction(reply.owner, reply.txn.identity, found, rest, reply, votes, parts), self.now
-        )
+        work = PendingTransaction(reply.owner, reply.txn.identity, found, rest, reply, votes, parts)
+        self.submit(coordinator, work)
 
     def body_of(self, command: pb.Command) -> bytes:
         """For a large transaction, collect its contents from the preceding log entries."""

@@ -1,0 +1,166 @@
+"""At real nodes, a commit whose conflicts all merge is overtaken at most twice."""
+
+import contextlib
+import io
+import itertools
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import transaction
+import ZODB
+from persistent import Persistent
+from raftstorage.client import ClientStorage
+from raftstorage.client import open as open_database
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.node.transactions.coordinator import Coordinator
+from ZODB.Connection import TransactionMetaData
+from ZODB.POSException import ConflictError
+from ZODB.tests.StorageTestBase import zodb_pickle
+from ZODB.utils import z64
+
+from tests.unit.node.databases import start_nodes
+
+pytestmark = pytest.mark.integration
+
+_names = (f"db{number}" for number in itertools.count())
+_merging = threading.local()
+
+
+class Counter(Persistent):
+    """Before each merge, this calls the next of the thread's `steps`."""
+
+    def __init__(self, value=0):
+        self.value = value
+
+    def _p_resolveConflict(self, old, committed, new):
+        if steps := getattr(_merging, "steps", None):
+            steps.pop(0)()
+        return {"value": committed["value"] + new["value"] - old["value"]}
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with start_nodes(tmp_path_factory.mktemp("node"), 1, lease_ms=600_000) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def stack(tmp_path):
+    """Closes its resources before `tmp_path` is removed."""
+    with contextlib.ExitStack() as stack:
+        yield stack
+    _merging.steps = []
+
+
+@pytest.fixture
+def has_waiter(monkeypatch):
+    """An event that is set when a transaction waits for a lock at a node."""
+    event, enqueue = threading.Event(), Coordinator._enqueue_waiter
+    monkeypatch.setattr(Coordinator, "_enqueue_waiter", lambda *arguments: (enqueue(*arguments), event.set())[0])
+    return event
+
+
+def create_database(nodes):
+    Catalog([nodes.addresses]).create([name := next(_names)])
+    return f"{nodes.addresses}/{name}"
+
+
+class Rival:
+    """Another client, which adds to a counter from a thread of its own."""
+
+    def __init__(self, stack, location, oid):
+        self._pool = stack.enter_context(ThreadPoolExecutor(1))
+        storage = ClientStorage(location, consistency="linearizable", reservations=False)
+        self._storage = stack.enter_context(contextlib.closing(storage))
+        self._oid = oid
+
+    def start(self):
+        return self._pool.submit(self._add)
+
+    def add(self):
+        self.start().result()
+
+    def read(self):
+        self._storage.sync()
+        return read_value(self._storage.load(self._oid)[0])
+
+    def _add(self):
+        self._storage.sync()
+        data, serial = self._storage.load(self._oid)
+        metadata = store(self._storage, self._oid, serial, read_value(data) + 100)
+        self._storage.tpc_vote(metadata)
+        self._storage.tpc_finish(metadata)
+
+
+def read_value(data):
+    unpickler = pickle.Unpickler(io.BytesIO(data))
+    unpickler.load()  # the class
+    return unpickler.load()["value"]
+
+
+def store(storage, oid, serial, value):
+    storage.tpc_begin(metadata := TransactionMetaData())
+    storage.store(oid, serial, zodb_pickle(Counter(value)), "", metadata)
+    return metadata
+
+
+@pytest.mark.parametrize("api", ["zodb", "open"])
+@pytest.mark.parametrize("layout", ["cluster", "embedded", "joint, first", "joint, second"])
+def test_a_rival_waits_during_the_second_merge(nodes, stack, tmp_path, has_waiter, api, layout):
+    count = 2 if layout.startswith("joint") else 1
+    locations = [f"embedded:{tmp_path}" if layout == "embedded" else create_database(nodes) for _ in range(count)]
+    storages = sorted(((ClientStorage(each), each) for each in locations), key=lambda each: each[0].sortKey())
+    manager, counters, waiting = transaction.TransactionManager(), [], []
+    for storage, _ in storages:
+        db = stack.enter_context(contextlib.closing((ZODB.DB if api == "zodb" else open_database)(storage)))
+        counters.append(Counter())
+        (db.open if api == "zodb" else db.connect)(manager).root()["counter"] = counters[-1]
+    manager.commit()
+    contended = layout == "joint, second"
+    rival = Rival(stack, storages[contended][1], counters[contended]._p_oid)
+    for each in counters:
+        each.value += 1
+    rival.add()
+    _merging.steps = [rival.add, lambda: (waiting.append(rival.start()), has_waiter.wait(60))]
+    manager.commit()
+    waiting[0].result()
+    assert has_waiter.is_set()
+    assert rival.read() == 301
+
+
+def begin_late_commit(stack, location):
+    """Return a storage, its transaction that adds 1 to a counter, and a rival that has added 100 since."""
+    storage = stack.enter_context(contextlib.closing(ClientStorage(location)))
+    storage.tpc_vote(metadata := store(storage, oid := storage.new_oid(), z64, 0))
+    serial = storage.tpc_finish(metadata)
+    (rival := Rival(stack, location, oid)).add()
+    return storage, store(storage, oid, serial, 1), rival
+
+
+@pytest.mark.parametrize("error", [ConflictError, KeyboardInterrupt])
+@pytest.mark.parametrize("votes_again", [False, True])
+def test_a_failed_merge_holds_no_lock_until_the_abort(nodes, stack, monkeypatch, error, votes_again):
+    def fail(*arguments):
+        monkeypatch.undo()
+        raise error
+
+    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    _merging.steps = [lambda: (rival.add(), monkeypatch.setattr(storage, "tryToResolveConflict", fail))]
+    with pytest.raises(error):
+        storage.tpc_vote(metadata)
+    rival.add()
+    if votes_again:
+        storage.tpc_vote(metadata)
+    (storage.tpc_finish if votes_again else storage.tpc_abort)(metadata)
+    assert rival.read() == 300 + votes_again
+
+
+def test_a_merge_continues_after_its_lock_is_lost_in_a_leader_change(tmp_path, stack):
+    nodes = stack.enter_context(start_nodes(tmp_path, 3, lease_ms=600_000))
+    storage, metadata, rival = begin_late_commit(stack, nodes.addresses)
+    _merging.steps = [rival.add, lambda: (nodes.stop(nodes.wait_for_leader()), rival.add())]
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    assert rival.read() == 301

@@ -1,0 +1,167 @@
+"""A vote that has merged keeps its objects locked while its client merges again."""
+
+import random
+
+import pytest
+from raftstorage.node.engine.types import Z64
+from raftstorage.node.transactions import pending
+from raftstorage.node.transactions.pending import PendingTransaction
+from raftstorage.node.transactions.reservations import ReservationPolicy
+from raftstorage.proto import LAST_TICKET
+from raftstorage.proto import storage_pb2 as pb
+
+from tests.support.transaction_parts import collect_parts, split_transaction
+from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
+
+LEASE = 30
+
+
+class Leader(Node):
+    """Objects 1 and 2 exist, so a change that is based on no revision conflicts."""
+
+    def __init__(self, in_parts=False):
+        super().__init__(reservation_policy=ReservationPolicy(10.0))
+        self.in_parts = in_parts
+        self.commit(b"0" * 16, change(1, 2))
+        self.apply()
+
+    def current(self, *numbers):
+        records = (
+            pb.NewRecord(oid=oid(each), base_serial=self.engine.reader.current_serial(oid(each)) or Z64, data=b"x")
+            for each in numbers
+        )
+        return pb.Transaction(records=records)
+
+    def ask(self, transaction_id, transaction, has_merged=True, now=NOW):
+        responses, body, parts = [], transaction.SerializeToString(), None
+        if self.in_parts:
+            bodies, body = split_transaction(transaction, [1])
+            parts = collect_parts(transaction_id, bodies, body)
+        header = pb.Transaction.FromString(body)
+        work = PendingTransaction(transaction_id, transaction_id, header, body, responses.append, True, parts)
+        work.has_merged, work.ticket = has_merged, LAST_TICKET
+        self.coordinator.begin(work, now)
+        return responses
+
+    def complete(self, transaction_id):
+        responses = self.finish(transaction_id)
+        self.apply()
+        assert responses[0].HasField("committed")
+
+    def reserve(self, number):
+        responses, request = [], pb.Reserve(id=C, written=[oid(number)], hold_ms=5000, wait_ms=5000)
+        self.coordinator.reservations.reserve(C, request, responses.append, NOW)
+        return responses
+
+
+def state(responses):
+    if not responses:
+        return "waiting"
+    (event,) = responses
+    if event.HasField("failure"):
+        return pb.Reason.Name(event.failure.reason)
+    return "conflicts" if event.vote.conflicts else "accepted"
+
+
+@pytest.fixture(params=[False, True], ids=["one request", "parts"])
+def leader(request):
+    return Leader(request.param)
+
+
+@pytest.mark.parametrize(
+    ("has_merged", "checks", "rival"),
+    [(False, (), "accepted"), (True, (), "waiting"), (True, (2,), "accepted")],
+    ids=["first vote", "has merged", "read conflict"],
+)
+def test_only_a_vote_that_can_merge_again_keeps_its_objects(leader, has_merged, checks, rival):
+    assert state(leader.ask(A, change(1, checks=checks), has_merged)) == "conflicts"
+    assert state(leader.vote(B, leader.current(1))) == rival
+
+
+def test_a_coarse_vote_takes_no_merge_lock(monkeypatch):
+    monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", 1)
+    leader = Leader(in_parts=True)
+    assert state(leader.ask(A, change(1, 2))) == "conflicts"
+    assert leader.coordinator.is_idle
+
+
+ENDINGS = {
+    "abort": (lambda leader: leader.coordinator.abort(A, NOW), "accepted"),
+    "session": (lambda leader: leader.coordinator.on_session_closed(A, NOW), "accepted"),
+    "operator": (lambda leader: leader.coordinator.abort_votes_of(A, NOW), "accepted"),
+    "lease": (lambda leader: leader.coordinator.tick(NOW + LEASE), "accepted"),
+    "other objects": (lambda leader: leader.ask(A, leader.current(2)), "accepted"),
+    "leader change": (lambda leader: leader.coordinator.on_leadership_lost(), "NOT_LEADER"),
+    "commit": (lambda leader: (leader.ask(A, leader.current(1)), leader.complete(A)), "conflicts"),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_merge_lock_ends(leader, ending):
+    end, expected = ENDINGS[ending]
+    leader.ask(A, change(1))
+    rival = leader.vote(B, leader.current(1))
+    assert state(rival) == "waiting"
+    end(leader)
+    assert state(rival) == expected
+    leader.coordinator.abort(A, NOW), leader.coordinator.abort(B, NOW)
+    assert leader.coordinator.is_idle
+
+
+def test_further_conflicts_do_not_renew_a_merge_lock(leader):
+    leader.ask(A, change(1))
+    rival = leader.vote(B, leader.current(1))
+    assert state(leader.ask(A, change(1), now=NOW + LEASE - 1)) == "conflicts"
+    assert state(rival) == "waiting"
+    leader.coordinator.tick(NOW + LEASE)
+    assert state(rival) == "accepted"
+
+
+def test_a_merge_lock_cannot_be_finished(leader):
+    leader.ask(A, change(1))
+    assert state(leader.finish(A)) == "UNKNOWN_VOTE"
+
+
+def test_an_earlier_reservation_turns_back_a_vote_that_has_merged(leader):
+    leader.reserve(1)
+    assert state(leader.ask(A, change(1))) == "RESERVED"
+    assert not leader.coordinator.voted
+
+
+def test_a_later_reservation_waits_for_a_merge_lock(leader):
+    leader.ask(A, change(1))
+    granted = leader.reserve(1)
+    assert state(leader.ask(A, leader.current(1))) == "accepted"
+    assert not granted
+    leader.complete(A)
+    assert granted[0].reserved.last_tid == leader.engine.last_tid
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_transaction_needs_more_than_three_votes_in_any_order(leader, seed):
+    """Clients that merge share the leader with one that does not set `has_merged`, as release 0.5.0 does not."""
+    rng, votes = random.Random(seed), []
+
+    def run_client(number):
+        for count in range(5):
+            name, objects = b"%08d%08d" % (number + 1, count), rng.sample(range(1, 5), rng.randint(1, 3))
+            sent = 0
+            while True:
+                transaction = leader.current(*objects)
+                yield  # the client works or merges
+                responses = leader.ask(name, transaction, has_merged=bool(sent and number))
+                sent += 1
+                while not responses:
+                    yield
+                if state(responses) == "accepted":
+                    break
+            yield
+            leader.complete(name)
+            votes.append(sent if number else 0)
+
+    clients = [run_client(number) for number in range(8)]
+    for _ in range(20_000):
+        if clients and next(client := rng.choice(clients), "done"):
+            clients.remove(client)
+    assert (len(votes), max(votes)) == (40, 3)
+    assert leader.coordinator.is_idle
