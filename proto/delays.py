@@ -10,7 +10,11 @@ MAX_DELAY_SECONDS = 86_400.0
 #: The name of the job in a delay that concerns all packs, prunes and sweeps.
 ALL_JOBS = "all"
 
+#: The causes that `confirm-time` ends.
+CONFIRMABLE_CAUSES = (Delay.TRUSTED_TIME, Delay.WRONG_PERIOD, Delay.STORE_CLOCK)
+
 _CONFIRM = "if the clock is right now, run raftstorage confirm-time"
+#: By cause: the reason, and the advice. `explain_delay` fills in the arguments of a command.
 _CAUSES = {
     Delay.TRUSTED_TIME: (
         "no majority has confirmed the clock since the node was down or its clock jumped",
@@ -18,7 +22,7 @@ _CAUSES = {
     ),
     Delay.WRONG_PERIOD: (
         "a clock was wrong, so transactions may be younger than their timestamps",
-        f"{_CONFIRM}. The next run then catches up",
+        _CONFIRM,
     ),
     Delay.FUTURE_TIDS: (
         "transactions are dated in the future, so their age is unknown",
@@ -38,28 +42,29 @@ _CAUSES = {
     ),
     Delay.DAMAGE: (
         "files of the backup are missing or corrupt",
-        "run raftstorage backup verify. Put the files back, or back up to a new location",
+        "put the files back, or back up to a new location. To list them, run raftstorage backup verify {location}",
     ),
-    Delay.FAILURE: ("the latest prune failed", "run raftstorage backup prune, which shows the error"),
+    Delay.FAILURE: ("the latest prune failed", "read the error in the log of the backup job"),
     Delay.PROTECTED_POINT: (
         "later points in time cannot be restored for all databases together",
-        "run raftstorage backup verify, and check that every database is saved and replicated",
+        "check that every database is saved and replicated, and run raftstorage backup verify {location}",
     ),
     Delay.UNFINISHED_COPY: (
-        "an import or restore into the database may be continued",
-        "finish it, and commit a transaction",
+        "it has had no commit since an import or restore, which may be continued",
+        "nothing else is needed once that copy has finished: packs resume after the first commit",
     ),
     Delay.SUBSCRIBER: (
         "this subscriber has not read the transactions yet",
-        "let it catch up or, if it is obsolete, run raftstorage unsubscribe",
+        "let it catch up or, if it is obsolete, run raftstorage unsubscribe {subscriber}",
     ),
     Delay.NEEDS_ADOPTION: (
         "this cluster was recovered or copied from the one that is backed up there",
-        "back a test copy up to another location. If it replaces the original, run raftstorage backup adopt",
+        "back a test copy up to another location. If it replaces the original, run "
+        "raftstorage backup adopt {location}",
     ),
     Delay.DIVERGED: (
         "the backup has another history than the database",
-        "keep that backup, back up to a new location, and run raftstorage unsubscribe for the old one",
+        "keep that backup, back up to a new location, and run raftstorage unsubscribe {subscriber}",
     ),
 }
 
@@ -73,9 +78,12 @@ def find_period_delay(requested: bytes, cutoff: bytes, last: bytes, now: float) 
     return Delay(cause=Delay.FUTURE_TIDS if is_ahead else Delay.WRONG_PERIOD, seconds=seconds)
 
 
-def explain_delay(delay: Delay) -> tuple[str, str]:
+def explain_delay(delay: Delay, subscriber: str = "SUBSCRIBER", location: str = "LOCATION") -> tuple[str, str]:
     """Return why a job is held back, and what to do. A newer release may have reported an unknown cause."""
-    return _CAUSES.get(delay.cause, ("of a cause that this release does not know", "upgrade raftstorage"))
+    reason, advice = _CAUSES.get(
+        delay.cause, ("of a cause that this release does not know", "upgrade raftstorage")
+    )
+    return reason, advice.format(subscriber=subscriber, location=location)
 
 
 def describe_delay(subject: str, delay: Delay) -> str:

@@ -2,30 +2,43 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+from raftstorage.proto.addresses import join_database
 from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay
 from raftstorage.proto.settings.upkeep import PACK
 from raftstorage.proto.storage_pb2 import Delay
 
 from .finding import Finding
 from .refusals import list_databases
-from .status import NodeStatus, find_current_reply
+from .status import NodeStatus, find_current_reply, leader_of
+
+#: The name of a backup's subscriber: the location, which is cut off at the start if it is long, and a short id.
+_BACKUP_NAME = re.compile(r"(?=.{,99}$)(.+?)(/databases/[0-9a-f]{32})? [0-9a-f]{8}")
 
 
 def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report each job that is held back, with the cause and the way out."""
+    leader = leader_of(statuses)
     for database in list_databases(find_current_reply(statuses)):
+        # Without the name, `unsubscribe` would act on the default database.
+        address = join_database((leader and leader.address) or "HOST:PORT", database.name)
+        option = f" --database {address}" if database.number else ""
         for held in database.held_jobs:
             delay = Delay(cause=cast(Delay.Cause, held.cause), seconds=held.seconds)
             if held.job == ALL_JOBS:
-                subject = "every pack, prune and sweep"
+                subject = "any pack or prune that you run" if held.is_advisory else "every pack, prune and sweep"
             elif held.job == PACK:
                 waits = f", which waits for {held.subscriber!r}," if held.subscriber else ""
                 subject = f"the pack of the database {database.name}{waits}"
             else:
                 subject = f"the {held.job} of {held.subscriber!r}"
             # A store with a retention period refuses deletions by design.
-            is_advisory = delay.cause == Delay.DELETION_REFUSED
-            yield Finding(describe_delay(subject, delay), explain_delay(delay)[1], advisory=is_advisory)
+            is_advisory = held.is_advisory or delay.cause == Delay.DELETION_REFUSED
+            backup = _BACKUP_NAME.fullmatch(held.subscriber)
+            location = shlex.quote(backup[1]) if backup else "LOCATION"
+            _, advice = explain_delay(delay, shlex.quote(held.subscriber) + option, location)
+            yield Finding(describe_delay(subject, delay), advice, advisory=is_advisory)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
@@ -61,18 +62,19 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     if (reply := find_leader_reply(statuses)) is None:
         return
     tier, adviser = reply.tier, Adviser.from_statuses(statuses)
-    read_log = adviser.check_job_log(OFFLOAD)
+    read_log, location = adviser.check_job_log(OFFLOAD), shlex.quote(tier.location or "LOCATION")
     if tier.halted:
         yield Finding(
             "the blob store is halted, because another copy of this cluster has used it",
-            "stop that copy for good, and then run raftstorage blobs adopt",
+            f"stop that copy for good, and then run raftstorage blobs adopt {location}",
         )
     elif tier.complete and (age := cluster_time(reply) - tier.complete) > MAX_OFFLOADER_AGE_SECONDS:
         yield Finding(
             f"the offloader has not finished a pass for {age / 86_400:.1f} days"
             + (f" ({tier.problem})" if tier.problem else ""),
             adviser.choose(
-                "run raftstorage blobs offload. It also protects the blob store against clones of this cluster",
+                "the offloader also protects the blob store against clones of this cluster, so run "
+                f"raftstorage blobs offload {location}",
                 chart=read_log,
             ),
         )

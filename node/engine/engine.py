@@ -150,6 +150,11 @@ class Engine:
         """Tid of the last complete state while the database is being filled, or else b""."""
         return find_filled_tid(self.state)
 
+    @property
+    def is_unchanged_copy(self) -> bool:
+        """Whether the database has had no commit since an import or restore. Scheduled packs then skip it."""
+        return any(each.is_restored for each in self.epochs.history[-1:])
+
     # ---- applying ------------------------------------------------------------------------------------
 
     def stage(self, entry: Entry, is_new: bool = False) -> ApplyResult:

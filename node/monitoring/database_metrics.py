@@ -122,7 +122,7 @@ def _usage(database: DatabaseSample) -> Iterator[_Series]:
     )
     if reason := find_refusal(status):
         yield "database_refuses_commits", 1, {"reason": reason}
-    for held in database.held_jobs:
+    for held in (each for each in database.held_jobs if not each.is_advisory):
         cause = Delay.Cause.Name(held.cause).lower() if held.cause in Delay.Cause.values() else str(held.cause)
         yield (
             "database_job_held_seconds",

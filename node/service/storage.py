@@ -329,7 +329,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
     def list_held_jobs(self, caller: Caller) -> list[HeldJob]:
         """Return the jobs that are held back. The default database reports the cluster's trusted time."""
         trusted = 0.0 if self.number else self._clock_report().trusted_time
-        return list(find_held_jobs(self._engine, self.pack_state(), trusted and self._clock() - trusted, caller))
+        return list(find_held_jobs(self._driver, self.pack_state(), trusted and self._clock() - trusted, caller))
 
     def sample(self) -> DatabaseSample:
         """Return the database's metrics. Called in the HTTP thread."""

@@ -97,13 +97,16 @@ def estimate_restore_bytes(databases: Databases) -> int:
 def list_unpacked(
     databases: Databases, now: float, min_bytes: int | None = None, min_seconds: float | None = None
 ) -> list[str]:
-    """Return the names of the large, writable databases that have old transactions after their last pack."""
+    """Return the names of the large, writable databases that have old transactions after their last pack.
+
+    A copy that has had no commit is left out, because scheduled packs skip it.
+    """
     min_bytes = MIN_UNPACKED_BYTES if min_bytes is None else min_bytes
     min_seconds = MIN_UNPACKED_SECONDS if min_seconds is None else min_seconds
     names = []
     for number, engine in databases.engines.items():
         is_writable = not (engine.site_role.following or engine.site_role.stopped)
-        if is_writable and engine.approximate_size()[0] >= min_bytes:
+        if is_writable and not engine.is_unchanged_copy and engine.approximate_size()[0] >= min_bytes:
             oldest = next(engine.state.store.scan("transactions", next_tid(engine.pack.tid or Z64)), None)
             if oldest is not None and oldest[0] < timestamp_tid(max(0.0, now - min_seconds)):
                 names.append(databases.catalog.rows[number].name)

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.client.cluster import Call
+from raftstorage.client.cluster.calls.admin import list_subscriptions, report_delay
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.node.diagnostics.status import find_leader_reply
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
@@ -23,8 +24,9 @@ from raftstorage.ops.output.terminal import cli_command, echo, print_result, pro
 from raftstorage.proto import CONFIRMED_TIME_LEVEL
 from raftstorage.proto.addresses import is_embedded, join_database, split_database
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.delays import CONFIRMABLE_CAUSES
 from raftstorage.proto.settings.retention import Retention, parse_retention
-from raftstorage.proto.storage_pb2 import ConfirmTime
+from raftstorage.proto.storage_pb2 import ConfirmTime, Delay
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
 
 
@@ -57,9 +59,10 @@ def confirm_time(
     if (keep and not location) or (backup and not rule):
         raise ValueError("the preview of a prune needs both --backup and --keep")
     if days is None and not rule:
-        raise ValueError(
-            "cannot show what would be deleted, because the nodes neither pack nor prune. Give the settings of "
-            "your own jobs: --days for the pack, or --backup and --keep for the prune"
+        echo(
+            "there is nothing to preview, because the nodes neither pack nor prune. To preview your own jobs, "
+            "give --days for a pack, or --backup and --keep for a prune",
+            err=as_json,
         )
     databases = _list_databases(addresses, timeout)
     previews: dict[str, Callable[[], Outcome]] = {}
@@ -71,7 +74,7 @@ def confirm_time(
     fields = {"previews": {title: each.fields for title, each in outcomes.items()}, "confirmed": not dry_run}
     if dry_run:
         print_result("dry run: the time was not confirmed", fields, as_json)
-        raise typer.Exit(max(each.exit_code for each in outcomes.values()))
+        raise typer.Exit(max((each.exit_code for each in outcomes.values()), default=0))
     if yes and (failed := [title for title, each in outcomes.items() if each.exit_code]):
         raise CommandError(
             f"the time was not confirmed, because the preview of the {failed[0]} failed. Correct that, or omit "
@@ -141,5 +144,8 @@ def _confirm(addresses: str, timeout: float) -> None:
                     "cannot confirm the time: a node runs release 0.4.0 or older. Upgrade all nodes"
                 )
             cluster.call_leader(Call("confirm_time", ConfirmTime(time=time.time())))
+            for each in list_subscriptions(cluster):  # `status` need not wait for each backup's next prune
+                if each.delay[0] in CONFIRMABLE_CAUSES:
+                    report_delay(cluster, each.name, Delay())
     except RequestRefused as refused:
         raise CommandError(f"cannot confirm the time of {addresses}: {refused.failure.message}") from None

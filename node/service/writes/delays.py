@@ -4,25 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.writes.subscriber_names import redact
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.admin_pb2 import HeldJob
+from raftstorage.proto.admin_pb2 import HeldJob, UpkeepState
 from raftstorage.proto.delays import ALL_JOBS, MAX_DELAY_SECONDS
-from raftstorage.proto.settings.upkeep import BACKUP, PACK, PRUNE
+from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, OFFLOAD, PACK, PRUNE
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 
 
-def find_held_jobs(engine: Engine, packing: pb.PackState, trusted_lag: float, caller: Caller) -> Iterator[HeldJob]:
+def find_held_jobs(
+    driver: DatabaseDriver, packing: pb.PackState, trusted_lag: float, caller: Caller
+) -> Iterator[HeldJob]:
     """Yield the jobs that are held back. `trusted_lag` is how far the trusted time is behind the clock."""
     if trusted_lag > MAX_DELAY_SECONDS:
-        yield HeldJob(job=ALL_JOBS, cause=pb.Delay.TRUSTED_TIME, seconds=trusted_lag)
+        is_advisory = not _has_deleting_job(driver.databases)
+        yield HeldJob(job=ALL_JOBS, cause=pb.Delay.TRUSTED_TIME, seconds=trusted_lag, is_advisory=is_advisory)
+    engine = driver.engine
     delay, role = engine.state.periods.pack_delay, engine.site_role
-    is_copy = any(each.is_restored for each in engine.epochs.history[-1:]) or engine.state.is_filling
-    is_resolved = delay.cause == pb.Delay.UNFINISHED_COPY and not is_copy
+    # A pack skips a finished copy by design, until the copy's first commit.
+    is_finished = delay.cause == pb.Delay.UNFINISHED_COPY and not engine.filled_tid
+    is_resolved = is_finished and not engine.is_unchanged_copy
     if delay.cause and not (is_resolved or role.following or role.stopped):  # only the primary site packs
-        yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds)
+        yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds, is_advisory=is_finished)
     awaited = {each.name for each in packing.awaited}
     for each in engine.subscriptions.by_name.values():
         name = redact(each, caller).name
@@ -35,6 +42,13 @@ def find_held_jobs(engine: Engine, packing: pb.PackState, trusted_lag: float, ca
             yield HeldJob(job=PRUNE, cause=each.delay.cause, seconds=each.delay.seconds, subscriber=name)
         if each.refusal:
             yield HeldJob(job=BACKUP, cause=each.refusal, subscriber=name)
+
+
+def _has_deleting_job(databases: Databases) -> bool:
+    """Return whether the nodes pack or prune, or an offloader sweeps. Any other job prints its own warning."""
+    jobs = UpkeepState.FromString(databases.catalog.upkeep).jobs
+    active = {each.name for each in jobs if each.state != IDLE_STATE}
+    return bool(active & {PACK, PRUNE, OFFLOAD} or databases.default.tier.cluster_state.epoch)
 
 
 def measure_pack_delay(engine: Engine, report: pb.PackCutoff) -> pb.Delay:

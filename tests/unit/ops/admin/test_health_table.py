@@ -1,7 +1,8 @@
 """Crosses the states in which commits are refused, or a job fails, with `status`, its exit code and the alerts.
 
 Each row puts real nodes into its state. Their metrics are held constant for some hours, and promtool evaluates the
-chart's rules on them. Stalled disks and networks are in tests/unit/node/diagnostics/test_progress.py.
+chart's rules on them. The test then types the commands that `status` has printed, which must work immediately.
+Stalled disks and networks are in tests/unit/node/diagnostics/test_progress.py.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import json
 import math
 import os
 import re
+import shlex
+import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -19,9 +22,13 @@ from typing import Any, NamedTuple
 import pytest
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import admin
+from raftstorage.client.cluster.calls.filling import begin_filling
 from raftstorage.client.cluster.calls.times import copy_periods
 from raftstorage.node.diagnostics import backups
 from raftstorage.node.node import Node
+from raftstorage.node.upkeep.schedule import Schedule
+from raftstorage.node.upkeep.supervisor import Supervisor
+from raftstorage.ops.admin.pack import find_skip_reason
 from raftstorage.ops.cli import app
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.proto import storage_pb2 as pb
@@ -29,6 +36,7 @@ from raftstorage.proto.periods import WrongPeriod
 from raftstorage.proto.tids import Z64, timestamp_tid
 from typer.testing import CliRunner
 
+from tests.support import polling
 from tests.support.in_process import SECONDS
 from tests.support.ledger import run
 from tests.unit.helm.prometheus import RULES, promtool
@@ -90,9 +98,74 @@ def fail_nodes_backup(site: Site) -> None:
     add_data(site)
     (site.directory / "file").touch()
     jobs = upkeep(backup=str(site.directory / "file" / "backup"))
+    restart_with(site, jobs)
+
+
+def restart_with(site: Site, jobs: Any) -> None:
     site.monkeypatch.setattr("tests.support.in_process.Node", partial(Node, upkeep=jobs))
     site.hosting.nodes.stop(1)
     site.hosting.nodes.start(1)
+
+
+def return_after_weekend(site: Site, **options: Any) -> None:
+    """Give the node jobs, which a mock keeps from running, and a mock trusted time that is 64 hours old."""
+    add_data(site)
+    friday, init = time.time() - 64 * 3600, Schedule.__init__
+    site.monkeypatch.setattr(Supervisor, "_ensure_running", lambda *_: None)
+    site.monkeypatch.setattr(
+        Schedule, "__init__", lambda self, settings, state, _: init(self, settings, state, friday)
+    )
+    restart_with(site, upkeep(verify_every="7", **options))
+    polling.wait_for(lambda: site.hosting.nodes.nodes[1].driver.databases.catalog.upkeep, "the recorded jobs")
+
+
+def offload_after_weekend(site: Site) -> None:
+    finish_offloading(site)
+    return_after_weekend(site)
+
+
+def move_directory(site: Site) -> None:
+    """Start the node from a copy of its directory, so that the next backup run is refused."""
+    site.hosting.catalog.create(["shop"])
+    write(site.hosting.database("shop"), answer=42)
+    back_up(site)
+    nodes = site.hosting.nodes
+    nodes.stop(1)
+    nodes.start(1, directory=shutil.copytree(nodes.options[1].directory, site.directory / "moved"))
+    polling.wait_for(lambda: nodes.nodes[1].driver.committed_membership.past, "the new timeline")
+    run("backup", site.directory / "backup", "--from", nodes.addresses, "--all", status=1)
+
+
+def restore_spare(site: Site, *, is_finished: bool = True) -> None:
+    """Restore into a spare database, and run the scheduled pack of three days later."""
+    back_up(site)
+    site.hosting.catalog.create(["spare"])
+    run("restore", site.directory / "backup", "--to", f"{site.hosting.addresses}/spare")
+    if not is_finished:
+        begin_filling(site.cluster("spare"))
+    find_skip_reason(
+        f"{site.hosting.addresses}/spare", timestamp_tid(time.time() + 3 * 86_400), SECONDS, reports=True
+    )
+    run("pack", "--days", "0", "--addresses", site.hosting.addresses)
+
+
+def use_spare(site: Site) -> None:
+    restore_spare(site)
+    write(site.hosting.database("spare"), answer=43)
+
+
+def diverge_named_backup(site: Site) -> None:
+    site.hosting.catalog.create(["shop"])
+    write(site.hosting.database("shop"), answer=42)
+    back_up(site)
+    admin.report_refusal(
+        site.cluster("shop"), site.hosting.catalog.list().databases[1].copies[0].name, pb.Delay.DIVERGED
+    )
+
+
+def stop_follower(site: Site) -> None:
+    nodes = site.hosting.nodes
+    nodes.stop(max(set(nodes.nodes) - {nodes.wait_for_leader()}))
 
 
 def hold_writers(site: Site) -> None:
@@ -133,11 +206,6 @@ def follow_nothing(site: Site) -> None:
 def pack(site: Site) -> None:
     add_data(site)
     run("pack", "--days", "0", "--addresses", site.hosting.addresses)
-
-
-def refuse_backup(site: Site, cause: Any) -> None:
-    name = back_up(site)
-    admin.report_refusal(site.cluster(), name, cause)
 
 
 def delay_prune(site: Site, cause: Any) -> None:
@@ -187,33 +255,95 @@ def finish_offloading(site: Site, problem: str = "") -> None:
     tier.report(epoch, complete=True, problem=problem)
 
 
+def offload(site: Site) -> None:
+    (site.directory / "blobs").mkdir()
+    site.hosting.nodes.stop(1)
+    site.hosting.nodes.start(1, blob_store=str(site.directory / "blobs"))
+    run("blobs", "offload", site.directory / "blobs", "--from", site.hosting.addresses)
+
+
 def halt_blob_store(site: Site) -> None:
-    finish_offloading(site)
+    offload(site)
     TierCluster(site.cluster()).report_halt("another cluster has used the store")
 
 
 class Row(NamedTuple):
-    """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix."""
+    """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix.
+
+    `remedied` is the health after the printed commands have run. It is empty if `status` prints none.
+    """
 
     options: dict[str, Any]
     cause: Callable[[Site], object]
     health: str
     shown: str
     alerts: str
+    remedied: str = ""
 
 
 BACKUP, NO_BACKUP = {"separate_job": ["backup"]}, {"without_backup": True}
-TABLE = {
+#: Everything that is configured works in these states. `status` may print a notice.
+HEALTHY = {
     "no job": Row(NO_BACKUP, add_data, "healthy", "", ""),
     "no backup is configured": Row({}, add_data, "healthy", "", "NoBackup"),
     "the backup works": Row(BACKUP, back_up, "healthy", "", ""),
-    "the backup needs adoption": Row(
-        BACKUP, partial(refuse_backup, cause=pb.Delay.NEEDS_ADOPTION), "degraded", "backup adopt", "JobHeldBack"
+    "offloader works": Row(NO_BACKUP | {"separate_job": ["offload"]}, finish_offloading, "healthy", "", ""),
+    "separate verify works": Row(NO_BACKUP | {"separate_job": ["verify=1d"]}, verify, "healthy", "", ""),
+    "test restore works": Row({"separate_job": ["backup-try=1d"]}, try_backup, "healthy", "", ""),
+    "separate pack works": Row(NO_BACKUP | {"separate_job": ["pack=0.001s"]}, pack, "healthy", "", ""),
+    "nothing deletes after a weekend": Row(
+        NO_BACKUP, return_after_weekend, "healthy", "by 2.7 days", "", "healthy"
+    ),
+    "packs skip a finished restore": Row(NO_BACKUP, restore_spare, "healthy", "packs resume", ""),
+    "a separate pack skips a finished restore": Row(
+        NO_BACKUP | {"separate_job": ["pack=0.001s"]}, restore_spare, "healthy", "packs resume", ""
+    ),
+    "a restored database is in use": Row(NO_BACKUP, use_spare, "healthy", "", ""),
+    "the store has a retention period": Row(
+        BACKUP, partial(delay_prune, cause=pb.Delay.DELETION_REFUSED), "healthy", "refuses to delete", ""
+    ),
+}
+TABLE = HEALTHY | {
+    "the backup needs adoption": Row(BACKUP, move_directory, "degraded", "backup adopt", "JobHeldBack", "healthy"),
+    "a tenant's backup has diverged": Row(
+        {}, diverge_named_backup, "degraded", "another history", "JobHeldBack", "healthy"
+    ),
+    "a weekend holds back packs": Row(
+        NO_BACKUP,
+        partial(return_after_weekend, pack_days="7"),
+        "degraded",
+        "by 2.7 days",
+        "JobHeldBack",
+        "healthy",
+    ),
+    "a weekend holds back sweeps": Row(
+        NO_BACKUP, offload_after_weekend, "degraded", "by 2.7 days", "JobHeldBack", "healthy"
+    ),
+    "an unfinished restore holds back packs": Row(
+        NO_BACKUP, partial(restore_spare, is_finished=False), "degraded", "being filled", "JobHeldBack", "healthy"
+    ),
+    "damage holds back prunes": Row(
+        BACKUP, partial(delay_prune, cause=pb.Delay.DAMAGE), "degraded", "backup verify", "JobHeldBack", "degraded"
+    ),
+    "a voter is lost": Row(
+        NO_BACKUP | {"count": 3},
+        stop_follower,
+        "degraded",
+        "member remove",
+        "MemberMissing NoSpareVoter",
+        "healthy",
     ),
     "a slow store holds back prunes": Row(
-        BACKUP, partial(delay_prune, cause=pb.Delay.STORE_CLOCK), "degraded", "by 3.0 days", "JobHeldBack"
+        BACKUP,
+        partial(delay_prune, cause=pb.Delay.STORE_CLOCK),
+        "degraded",
+        "by 3.0 days",
+        "JobHeldBack",
+        "healthy",
     ),
-    "a period holds back a pack": Row(NO_BACKUP, hold_pack, "degraded", "raftstorage confirm-time", "JobHeldBack"),
+    "a period holds back a pack": Row(
+        NO_BACKUP, hold_pack, "degraded", "raftstorage confirm-time", "JobHeldBack", "healthy"
+    ),
     "no quorum": Row(
         {"count": 3}, stop_majority, "unavailable", "no leader, so", "NoLeader MemberMissing NoSpareVoter"
     ),
@@ -225,8 +355,18 @@ TABLE = {
     ),
     "disk full": Row({"disk_reserve_bytes": 1 << 62}, do_nothing, "unavailable", "lack of disk", "DiskFull"),
     "fenced": Row({}, fence, "unavailable", "has fenced this site", "CommitsRefused"),
-    "a tenant is fenced": Row({}, lambda site: fence(site, "shop"), "degraded", "shop: commits", "CommitsRefused"),
+    "a tenant is fenced": Row(
+        {}, lambda site: fence(site, "shop"), "degraded", "shop: commits", "CommitsRefused", "healthy"
+    ),
     "a tenant is over quota": Row(
+        NO_BACKUP,
+        exceed_quota,
+        "degraded",
+        "shop: commits are refused",
+        "CommitsRefused QuotaNearlyUsed",
+        "healthy",
+    ),
+    "a tenant is over the chart's quota": Row(
         NO_BACKUP | CHART,
         exceed_quota,
         "degraded",
@@ -244,8 +384,10 @@ TABLE = {
     "undeclared backup saves nothing": Row({}, begin_backup, "degraded", "not saved anything", "NoBackup"),
     "backup omits a database": Row(BACKUP, add_unsaved_database, "degraded", "the database shop", "NoBackup"),
     "nodes' backup fails": Row({}, fail_nodes_backup, "degraded", "backup job failed", "NoBackup UpkeepFails"),
-    "backup stopped": Row(BACKUP, stop_backup, "degraded", "minutes old", "CopyOverdue"),
-    "backup missing": Row({}, lose_backup, "degraded", "missing from its location", "CopyMissing NoBackup"),
+    "backup stopped": Row({}, stop_backup, "degraded", "minutes old", "CopyOverdue", "healthy"),
+    "backup missing": Row(
+        {}, lose_backup, "degraded", "missing from its location", "CopyMissing NoBackup", "healthy"
+    ),
     "test restore failed": Row({}, fail_test_restore, "degraded", "could not be restored", "CopyNotRestored"),
     "offloader never ran": Row(
         {"separate_job": ["offload"]}, do_nothing, "degraded", "offload job has never", "JobNeverSucceeded"
@@ -253,17 +395,18 @@ TABLE = {
     "offloader dies in its first pass": Row(
         {}, begin_offloading, "degraded", "offload job has never", "JobNeverSucceeded"
     ),
-    "offloader works": Row(NO_BACKUP | {"separate_job": ["offload"]}, finish_offloading, "healthy", "", ""),
     "offloader fails": Row(
         {}, partial(finish_offloading, problem="no access"), "degraded", "no access", "JobFails"
     ),
-    "blob store is halted": Row({}, halt_blob_store, "degraded", "is halted.*blobs adopt", "BlobStoreHalted"),
-    "verify finds corruption": Row(NO_BACKUP, verify_corrupt_data, "degraded", "found corrupt data", "JobFails"),
-    "separate verify works": Row(NO_BACKUP | {"separate_job": ["verify=1d"]}, verify, "healthy", "", ""),
+    "blob store is halted": Row(
+        {}, halt_blob_store, "degraded", "is halted.*blobs adopt", "BlobStoreHalted", "healthy"
+    ),
+    "verify finds corruption": Row(
+        NO_BACKUP, verify_corrupt_data, "degraded", "found corrupt data", "JobFails", "degraded"
+    ),
     "chart's verify never ran": Row(
         CHART | {"separate_job": ["verify=0.001s"]}, do_nothing, "degraded", "component=verify", "JobFails"
     ),
-    "test restore works": Row({"separate_job": ["backup-try=1d"]}, try_backup, "healthy", "", ""),
     "test restore never ran": Row(
         {"separate_job": ["backup-try=0.001s"]}, back_up, "degraded", "raftstorage backup try runs", "JobFails"
     ),
@@ -274,8 +417,23 @@ TABLE = {
     "separate pack never ran": Row(
         NO_BACKUP | {"separate_job": ["pack=0.001s"]}, add_data, "degraded", "pack job has not removed", "JobFails"
     ),
-    "separate pack works": Row(NO_BACKUP | {"separate_job": ["pack=0.001s"]}, pack, "healthy", "", ""),
 }
+
+
+#: Matches a command in the advice, except for one that the operator is only told to check or to wait for.
+#: `follow SITE` needs a second site, and runs in tests/e2e/sites.
+COMMAND = re.compile(r"(?<!check that )(?<!wait for )(?<!log of )raftstorage ((?!follow SITE).+?)(?:[,.] |$)")
+
+
+def run_remedies(findings: list[dict[str, Any]], addresses: str) -> bool:
+    """Type each command that the findings advise, and answer its question. Returns whether there was any."""
+    commands = dict.fromkeys(command for each in findings for command in COMMAND.findall(each["advice"]))
+    for command in commands:
+        words = shlex.split(command.replace("SIZE", "1GiB"))
+        answer = words[-1] if "drop" in words else "yes"
+        done = CliRunner().invoke(app, words, input=f"{answer}\n", env={"RAFTSTORAGE_URI": addresses})
+        assert done.exit_code == (words[0] == "verify"), f"{command}: {done.output}"  # `verify` finds the damage
+    return bool(commands)
 
 
 def check_alerts(hosting: Hosting, expected: str, file: Path) -> None:
@@ -307,8 +465,11 @@ def test_status_its_exit_code_and_the_alerts_agree(
         row.cause(Site(hosting, tmp_path, monkeypatch))
         command = ["status", "--addresses", nodes.addresses, "--timeout", str(SECONDS)]
 
+        def read_status() -> Any:
+            return json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
+
         def is_reported() -> bool:
-            found = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
+            found = read_status()
             findings = "\n".join(f"{each['text']}: {each['advice']}" for each in found["findings"])
             print(found["health"], findings)  # shown if the test fails
             return found["health"] == row.health and bool(re.search(row.shown or r"\A\Z", findings))
@@ -318,5 +479,10 @@ def test_status_its_exit_code_and_the_alerts_agree(
         assert plain.stdout.startswith(row.health)
         assert (plain.exit_code, strict.exit_code) == (row.health == "unavailable", row.health != "healthy")
         check_alerts(hosting, row.alerts, tmp_path / "alerts.json")
+        hosting.close()  # `database drop` refuses while applications are connected
+        assert run_remedies(read_status()["findings"], nodes.addresses) == bool(row.remedied)
+        if row.remedied:
+            command[2] = ",".join(nodes.members[each] for each in nodes.nodes)  # a remedy may remove a member
+            assert (after := read_status())["health"] == row.remedied, after["findings"]
         if row.health == "healthy":
             write(hosting.database(), can_commit=True)

@@ -1,4 +1,4 @@
-"""`confirm-time` changes nothing for which it has shown no preview."""
+"""`confirm-time` previews what the known jobs would delete, and does not go on unattended if that fails."""
 
 from __future__ import annotations
 
