@@ -1,27 +1,31 @@
-"""Merges two concurrent changes of a BTree bucket by BTrees' own rules, but with an exact comparison of items.
+"""Merges two concurrent changes of a BTree bucket. The outcome is that of BTrees' own merge, with two exceptions.
 
-BTrees compares values with `<` and `==`. That fails for dicts, so a bucket with a dict value never merges. It also
-takes a change from `1` to `True` for no change, and drops it.
+BTrees compares values with `<` and `==`, which causes both exceptions:
 
-The rule here is that an item is unchanged only if it has the same pickle: the same types, contents, order and
-references. Each value is replaced by a number that stands for its item's pickle, and BTrees merges the numbers.
-If equal items get different pickles, the worst result is a conflict.
+1. BTrees takes a change from `1` to `True` for no change, and drops it. Such a merge is refused.
+2. BTrees fails on values that cannot be ordered, such as dicts. Such a bucket is merged by an exact comparison,
+   unless a persistent reference was replaced, or the sharing of a mutable object between keys has changed. An undo
+   never uses this merge.
 """
 
 from __future__ import annotations
 
-import pickle
 import re
-from collections.abc import Callable
-from copyreg import dispatch_table
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache, partial
-from io import BytesIO
-from typing import Any, NamedTuple
+from itertools import chain
+from typing import Any
 
-from .pickles import PROTOCOL, Pickler
+from .value_comparison import Comparer, Parts, ReferenceFormat
 
 #: Takes the original state, the state that the other transaction committed, and the new state.
 Resolver = Callable[[Any, Any, Any], Any]
+Item = tuple[Any, Any]
+#: An original item, a transaction's item that the merge did not take, and the merged item unless it was deleted.
+Discarded = tuple[Item, Item | None, Item | None]
 
 #: The mappings whose values are objects or floats. BTrees compares integer values exactly.
 _MAPPING_CLASS = re.compile(r"BTrees\.[IOLUQ][OF]BTree\.[IOLUQ][OF](Bucket|BTree)(?:Py)?")
@@ -29,11 +33,25 @@ _MAPPING_CLASS = re.compile(r"BTrees\.[IOLUQ][OF]BTree\.[IOLUQ][OF](Bucket|BTree
 _STATE_METHODS = ("_p_resolveConflict", "__getstate__", "__setstate__")
 
 
-class ReferenceFormat(NamedTuple):
-    """The class that stands for a persistent object in a state, and the function that returns its reference."""
+_is_undoing = ContextVar("is_undoing", default=False)
 
-    placeholder_class: type
-    persistent_id: Callable[[Any], Any]
+
+class MergeRefused(Exception):
+    """The changes of a bucket conflict."""
+
+
+@contextmanager
+def merging_for_undo(is_undo: bool = True) -> Iterator[None]:
+    """Merge only the buckets that BTrees merges. `tryToResolveConflict` has no argument that could pass this on.
+
+    An undo can move the boundary between two buckets past a key that was added later, so each further merge would
+    be a further way to corrupt a tree.
+    """
+    token = _is_undoing.set(is_undo)
+    try:
+        yield
+    finally:
+        _is_undoing.reset(token)
 
 
 def find_resolver(instance: object, references: ReferenceFormat) -> Resolver | None:
@@ -68,62 +86,159 @@ def _merge_trees(resolve: Resolver, references: ReferenceFormat, *states: Any) -
 
 def _merge_buckets(resolve: Resolver, references: ReferenceFormat, *states: Any) -> Any:
     """Merge the states of a bucket. A state is None, or `(key, value, key, ...)` and an optional next bucket."""
-    dump = _ItemPickler(references).dump
-    numbers: dict[bytes, int] = {}
-    items: dict[int, tuple[Any, Any]] = {}
+    comparer = Comparer(references)
+    try:
+        merged = resolve(*states)
+    except Exception as error:  # its type does not show whether a comparison of values caused the error
+        if _is_undoing.get():
+            raise MergeRefused(f"BTrees cannot merge the undo: {error!r}") from error
+    else:
+        if _drops_change(comparer, *map(_read_items, (*states, merged))):
+            raise MergeRefused("the merge would drop a change that leaves a value equal")
+        return merged
+    return _merge_exactly(resolve, comparer, states)
 
-    def number_values(state: Any) -> Any:
-        numbered: list[Any] = []
-        for item in zip(state[0][::2], state[0][1::2], strict=True):
-            number = numbers.setdefault(dump(item), len(numbers))
-            items[number] = item
-            numbered += item[0], number
+
+def _read_items(state: Any) -> list[Item]:
+    return list(zip(state[0][::2], state[0][1::2], strict=True)) if state else []
+
+
+def _match_keys(old: list[Item], new: list[Item]) -> Iterator[int | None]:
+    """Yield the position in `new` of each key of `old`, or None if it was deleted. Keys need not be hashable."""
+    at, end = 0, len(new)
+    for key, _ in old:
+        if not (is_found := at < end and new[at][0] == key):
+            while at < end and _is_before(new[at][0], key):
+                at += 1
+            is_found = at < end and not _is_before(key, new[at][0])
+        yield at if is_found else None
+        at += is_found
+
+
+def _is_before(key: Any, other: Any) -> bool:
+    return other is not None and (key is None or key < other)  # BTrees sorts None first
+
+
+def _drops_change(comparer: Comparer, old: list[Item], *others: list[Item]) -> bool:
+    """Return whether BTrees' merge has lost a change. `others` are their items, our items and the merged items."""
+    theirs: list[Discarded] = []
+    ours: list[Discarded] = []
+    changed_keys, merged_keys = [], []
+    columns = ([None if at is None else items[at] for at in _match_keys(old, items)] for items in others)
+    for was, their, our, merged in zip(old, *columns, strict=True):
+        if not (their and our and merged):
+            (theirs if their else ours).append((was, their or our, None))
+            continue
+        # BTrees creates new objects for float values.
+        if merged[1] is our[1] or (type(merged[1]) is float and repr(merged[1]) == repr(our[1])):
+            theirs.append((was, their, merged))
+            key = our[0]
+        else:
+            ours.append((was, our, merged))
+            key = their[0]
+        if key is not merged[0]:  # BTrees' Python code returns the original key for an equal new key
+            changed_keys.append(key)
+            merged_keys.append(merged[0])
+    # Comparing all items at once is faster, and also compares the sharing between them.
+    (expected, found), (_, parts) = comparer.dump_each(_transpose(theirs))
+    return (
+        (expected != found and _has_lost_item(comparer, theirs))
+        or (bool(ours) and _has_lost_item(comparer, ours))
+        or (bool(merged_keys) and not comparer.is_identical(changed_keys, merged_keys))
+        or _has_lost_sharing(comparer, others[0], theirs, parts)
+    )
+
+
+def _transpose(rows: list[Discarded]) -> tuple[list[Item], list[Item | None]]:
+    """Return the original items and the discarded items."""
+    return [row[0] for row in rows], [row[1] for row in rows]
+
+
+def _has_lost_item(comparer: Comparer, rows: list[Discarded]) -> bool:
+    """Return whether a discarded item has a change that the other transaction did not make too."""
+    is_identical = comparer.is_identical
+    if is_identical(*_transpose(rows)):
+        return False
+    rows = [row for row in rows if is_identical(row[0], row[1]) or not is_identical(row[1], row[2])]
+    return not is_identical(*_transpose(rows))
+
+
+def _has_lost_sharing(comparer: Comparer, items: list[Item], rows: list[Discarded], parts: Parts) -> bool:
+    """Return whether an item that the merge took shares a mutable object with an item that it took from elsewhere.
+
+    `items` are one transaction's items, `rows` has those that were discarded, and `parts` has their parts.
+    """
+    discarded = {id(row[1]) for row in rows}
+    _, (taken,) = comparer.dump_each([[item for item in items if id(item) not in discarded]])
+    if not (shared := {key for key in taken if key in parts and comparer.is_mutable(taken[key][1])}):
+        return False
+    for _, item, merged in rows:
+        (one, other), (had, has) = comparer.dump_each((item, merged))
+        if shared.intersection(had).difference(has) and (one == other or comparer.is_identical(item, merged)):
+            return True
+    return False
+
+
+def _merge_exactly(resolve: Resolver, comparer: Comparer, states: Sequence[Any]) -> Any:
+    """Merge by BTrees' rules, with a number in place of each value. Only an unchanged item keeps its number."""
+    if len({id(state[1]) if state and len(state) > 1 else None for state in states}) > 1:
+        raise MergeRefused("the bucket has a different next bucket")
+    old, *changed = map(_read_items, states)
+    items = list(chain(old, *changed))  # an item's number is its position in this list
+    pickles, parts = comparer.dump_each(items)
+    numberings, start = [list(range(len(old)))], len(old)
+    origins = list(range(len(items)))  # for each item, the number of the original item with its key, if any
+    for new in changed:
+        numbers = list(range(start, start + len(new)))
+        for was, at in enumerate(_match_keys(old, new)):
+            if at is None:
+                continue
+            origins[start + at] = was
+            if pickles[was] == pickles[start + at] or comparer.is_identical(old[was], new[at]):
+                numbers[at] = was
+            elif comparer.has_reference(parts[was]) and comparer.replaces_reference(old[was], new[at]):
+                # The other transaction may have changed the object that is no longer referred to.
+                raise MergeRefused("a persistent reference was replaced")
+        numberings.append(numbers)
+        start += len(new)
+
+    def number_values(state: Any, numbers: list[int]) -> Any:
+        numbered = list(state[0])
+        numbered[1::2] = numbers
         return tuple(numbered), *state[1:]
 
-    merged, *next_bucket = resolve(*[state and number_values(state) for state in states])
+    merged, *next_bucket = resolve(
+        *(state and number_values(state, numbers) for state, numbers in zip(states, numberings, strict=True))
+    )
+    chosen = list(map(int, merged[1::2]))
+    ends = len(old), len(old) + len(changed[0]), len(items)
+    if shared := _find_shared_objects(comparer, parts, ends):
+        versions = range(ends[0]), range(*ends[:2]), range(*ends[1:]), chosen
+        first, *rest = (
+            _describe_sharing(comparer, shared, {origins[at]: parts[at] for at in each}) for each in versions
+        )
+        if any(each != first for each in rest):
+            raise MergeRefused("the sharing of a mutable object between keys has changed")
     # Take the keys from the items too, because BTrees' Python code returns the original key for an equal new key.
-    return tuple(part for number in merged[1::2] for part in items[int(number)]), *next_bucket
+    return tuple(chain.from_iterable(map(items.__getitem__, chosen))), *next_bucket
 
 
-class _ItemPickler:
-    """Pickles items for comparison. Nothing loads these pickles."""
+def _find_shared_objects(comparer: Comparer, parts: list[Parts], ends: Sequence[int]) -> set[int]:
+    """Return the ids of the mutable objects in several items of one state. `ends` separates the states."""
+    counts = [Counter(chain.from_iterable(parts[start:end])) for start, end in zip((0, *ends), ends, strict=False)]
+    repeated = {key for each in counts for key, count in each.items() if count > 1}
+    objects = {key: each[key][1] for each in parts for key in repeated.intersection(each)} if repeated else {}
+    return {key for key, part in objects.items() if comparer.is_mutable(part)}
 
-    def __init__(self, references: ReferenceFormat) -> None:
-        cls, persistent_id = references
-        self._reducers: dict[type, Any] = {**dispatch_table, cls: lambda each: (cls, (persistent_id(each),))}
-        self._file = BytesIO()
-        self._pickler = pickle.Pickler(self._file, PROTOCOL)
-        self._pickler.dispatch_table = self._reducers
 
-    def dump(self, item: object) -> bytes:
-        data = self._dump_unsorted(item)
-        # Sorting needs a Python call for every part of the item, so skip it unless the pickle may name a set.
-        return self._dump_with_sorted_sets(item) if b"set\n" in data else data
-
-    def _dump_unsorted(self, item: object) -> bytes:
-        self._file.seek(0)
-        self._file.truncate()
-        self._pickler.clear_memo()
-        self._pickler.dump(item)
-        return self._file.getvalue()
-
-    def _dump_with_sorted_sets(self, item: object) -> bytes:
-        """Pickle an item independently of the order of its sets, which differs between processes.
-
-        The members of a set stay in the item's pickle, which therefore shows shared members and allows cycles.
-        """
-        sets: dict[int, tuple[int, object]] = {}  # holds each set, so that its id is not reused
-
-        def describe_set(part: Any) -> object:
-            if type(part) not in (set, frozenset):
-                return None
-            if id(part) in sets:
-                return sets[id(part)][0]
-            sets[id(part)] = len(sets), part
-            return type(part) is set, sorted(part, key=self._dump_unsorted)
-
-        file = BytesIO()
-        pickler = Pickler(file, describe_set)
-        pickler.dispatch_table = self._reducers
-        pickler.dump(item)
-        return file.getvalue()
+def _describe_sharing(
+    comparer: Comparer, shared: set[int], items: dict[int, Parts]
+) -> list[list[tuple[int, int]]]:
+    """Return where each shared object occurs: the item's number, and the position among its mutable parts."""
+    places: dict[int, list[tuple[int, int]]] = {}
+    for number, parts in items.items():
+        mutable = (id(part) for _, part in sorted(parts.values()) if comparer.is_mutable(part))
+        for position, key in enumerate(mutable):
+            if key in shared:
+                places.setdefault(key, []).append((number, position))
+    return sorted(each for each in places.values() if len(each) > 1)

@@ -9,8 +9,9 @@ from typing import Any
 from ZODB import ConflictResolution as zodb  # noqa: N813
 from ZODB.POSException import ConflictError
 
-from .bucket_merge import ReferenceFormat, find_resolver, mapping_kind
+from .bucket_merge import MergeRefused, find_resolver, mapping_kind
 from .pickles import PROTOCOL
+from .value_comparison import ReferenceFormat
 
 REFERENCES = ReferenceFormat(zodb.PersistentReference, zodb.persistent_id)
 
@@ -38,7 +39,7 @@ class ConflictResolvingStorage(zodb.ConflictResolvingStorage):  # type: ignore[m
                 old = zodb.state(self, oid, oldSerial, references)
                 theirs = zodb.state(self, oid, committedSerial, references, committedData)
                 return self._crs_transform_record_data(_dump_record(meta, resolve(old, theirs, unpickler.load())))
-        except (ConflictError, zodb.BadClassName) as error:
+        except (ConflictError, MergeRefused, zodb.BadClassName) as error:
             log.debug("object %s: conflict could not be resolved: %s", oid.hex(), error)
         except Exception:  # as in ZODB, report a ConflictError, the only error that the application can retry
             log.exception("object %s: conflict resolution raised an exception", oid.hex())

@@ -15,8 +15,9 @@ from numbers import Number
 from typing import Any
 
 from raftstorage.client.zodb import Broken, POSException
-from raftstorage.client.zodb.bucket_merge import ReferenceFormat, find_resolver
+from raftstorage.client.zodb.bucket_merge import MergeRefused, find_resolver
 from raftstorage.client.zodb.pickles import Pickler, replace_fallback_names
+from raftstorage.client.zodb.value_comparison import ReferenceFormat
 
 from .classes import ClassResolver
 from .index_state import INDEX_STATE_ATTRIBUTES, INDEXED, PART_OF, TEXT_INDEX, attributes_in, decode_entries
@@ -180,7 +181,8 @@ class ConflictResolver:
         # Report every failure as a ConflictError, the only error that the application can retry.
         except Exception as error:
             # Without ZODB, BTrees raises its own conflict error class.
-            if isinstance(error, POSException.ConflictError) or type(error).__name__ == "BTreesConflictError":
+            is_conflict = isinstance(error, POSException.ConflictError | MergeRefused)
+            if is_conflict or type(error).__name__ == "BTreesConflictError":
                 log.debug("object %s: conflict could not be resolved: %s", oid.hex(), error)
             else:
                 log.exception("object %s: conflict resolution raised an exception", oid.hex())

@@ -22,6 +22,7 @@ from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, Reques
 from raftstorage.client.routing.payload import Body, Record, SpooledRecords, body_size, make_body
 from raftstorage.client.routing.retry import error_after_send, vote_call
 from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.client.zodb.pickles import dumps
 from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -485,7 +486,8 @@ class ActiveTransaction:
             self._put(Record(record.oid, committed, theirs))
             return True
         try:
-            data = self.storage.tryToResolveConflict(failure.oid, committed, base, record.data, theirs)
+            with merging_for_undo(record.oid in self._undo_bases):
+                data = self.storage.tryToResolveConflict(failure.oid, committed, base, record.data, theirs)
         except POSException.ConflictError:
             metrics.count_conflict("write")
             raise

@@ -15,6 +15,7 @@ from persistent.TimeStamp import TimeStamp
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.client.zodb.pickles import loads
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
@@ -151,7 +152,8 @@ class Undo:
         if earlier.data is None or state.data is None:
             raise POSException.UndoError("_loadBack() failed", oid)
         try:
-            data = self._storage.tryToResolveConflict(oid, state.base, self._tid, earlier.data, state.data)
+            with merging_for_undo():
+                data = self._storage.tryToResolveConflict(oid, state.base, self._tid, earlier.data, state.data)
         except POSException.ConflictError:
             raise POSException.UndoError("Some data were modified by a later transaction", oid) from None
         return Record(oid, state.base, data)

@@ -1,9 +1,9 @@
-"""A merge of BTree buckets follows BTrees' rules, and equals applying both transactions in turn."""
+"""What counts as a change of a bucket's item. `tests/conformance` compares whole merges with FileStorage's."""
 
 from __future__ import annotations
 
 import logging
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from contextlib import closing
 from decimal import Decimal
 from itertools import permutations
@@ -12,16 +12,10 @@ import pytest
 import raftstorage.client
 import transaction
 import ZODB
-from BTrees.check import check
-from BTrees.IFBTree import IFBTree
-from BTrees.IIBTree import IIBTree
 from BTrees.IOBTree import IOBTree, IOBucket, IOBucketPy
-from BTrees.LOBTree import LOBTree
-from BTrees.OOBTree import OOBTree, OOBucket, OOBucketPy
-from persistent import Persistent
-from persistent.wref import WeakRef
+from BTrees.OOBTree import OOBucket, OOBucketPy
 from raftstorage.client.memory import MemoryStorage
-from raftstorage.client.zodb.bucket_merge import find_resolver
+from raftstorage.client.zodb.bucket_merge import MergeRefused, find_resolver
 from raftstorage.client.zodb.conflict_resolution import REFERENCES
 from ZODB.ConflictResolution import BadClass, PersistentReference
 from ZODB.POSException import ConflictError
@@ -29,51 +23,27 @@ from ZODB.POSException import ConflictError
 NAN = float("nan")
 
 
-class Target(Persistent):
-    def __init__(self, name):
-        self.name = name
-
-    def __repr__(self):
-        return f"Target({self.name})"
-
-
-class Incomparable:
-    """An application's value, which a merge must never compare."""
+class Unordered:
+    """An application's value that has neither `__lt__` nor `__eq__`."""
 
     def __init__(self, content):
         self.content = content
 
-    def __eq__(self, other):
-        raise AssertionError("the merge compared a value")
-
-    __lt__ = __gt__ = __eq__
-    __hash__ = None
-
     def __repr__(self):
-        return f"Incomparable({self.content!r})"
+        return f"Unordered({self.content!r})"
 
 
-def make_values(root):
-    """Return values that all differ in `describe`, although many are equal."""
-    one, other = root["targets"]
+def make_values(one, other):
+    """Return values that all differ, although many are equal. `one` and `other` are references."""
     plain = [1, 1.0, True, Decimal("1.0"), Decimal("1.00"), 0.0, -0.0, NAN, None, "a", b"a", (), [], one, other]
     return [
         *plain,
         *({7: each} for each in plain),
         *([{"deep": (each,)}] for each in plain[:3]),
-        *map(Incomparable, (1, True, one, other)),
+        *map(Unordered, (1, True, one, other)),
         *({1: 1, 2: 2}, {2: 2, 1: 1}, OrderedDict({1: 1, 2: 2}), {1.0: 1, 2: 2}),
         *({"set": each} for each in ({1}, {True}, frozenset({1}))),
-        *(WeakRef(each) for each in (one, other)),
     ]
-
-
-def make_floats(root):
-    return [1.0, 2.0, 0.0, -0.0, NAN, float("inf")]
-
-
-def describe(value):
-    return f"WeakRef({value()})" if isinstance(value, WeakRef) else repr(value)
 
 
 @pytest.fixture(params=["ZODB.DB", "open"])
@@ -81,8 +51,6 @@ def db(request, caplog):
     with closing(
         ZODB.DB(MemoryStorage()) if request.param == "ZODB.DB" else raftstorage.client.open("memory:")
     ) as db:
-        with db.transaction() as connection:
-            connection.root()["targets"] = Target(1), Target(2)
         yield db
     assert [each.exc_text for each in caplog.get_records("call") if each.levelno >= logging.ERROR] == []
 
@@ -105,103 +73,117 @@ def commit_concurrently(db, tree, fill, theirs, ours):
             return None
     with db.transaction() as connection:
         merged = connection.root()["tree"]
-        if type(merged) in (IOBTree, LOBTree, OOBTree, IFBTree, IIBTree):
-            merged._check(), check(merged)
-        return {key: describe(value) for key, value in merged.items()}
-
-
-def apply_changes(changes, make):
-    """Return a function that applies `changes`. They map a key to the index of its value, or to None to delete."""
-
-    def change(tree, root):
-        values = make(root)
-        for key, index in changes.items():
-            if index is None:
-                del tree[key]
-                continue
-            if key in tree and make is make_floats:
-                tree[key] = -1.0  # BTrees ignores an assignment of an equal float
-            tree[key] = values[index]
-
-    return change
-
-
-@pytest.mark.parametrize(
-    ("cls", "make"),
-    [(IOBTree, make_values), (OOBTree, make_values), (LOBTree, make_values), (IFBTree, make_floats)],
-)
-def test_each_merge_equals_both_transactions_in_turn(db, rng, monkeypatch, cls, make):
-    """A twin tree holds the values' indexes. BTrees' own code merges it, and so shows what must merge."""
-    for each in (cls, IIBTree):
-        monkeypatch.setattr(each, "max_leaf_size", 6)
-    names = list(map(describe, make({"targets": (Target(1), Target(2))})))
-    assert len(set(names)) == len(names)
-    outcomes = Counter()
-    for _ in range(60):
-        keys = range(rng.choice((4, 8, 20)))
-        old = {key: rng.randrange(len(names)) for key in keys if rng.random() < 0.6}
-
-        def draw_change(key, old=old):
-            if key not in old:
-                return rng.randrange(len(names))
-            # Neighbors in the list of values are often equal.
-            return None if rng.random() < 0.3 else (old[key] + rng.choice((-2, -1, 1, 2))) % len(names)
-
-        theirs, ours = ({key: draw_change(key) for key in rng.sample(keys, rng.randint(1, 3))} for _ in range(2))
-        steps = old, theirs, ours
-        merged = commit_concurrently(db, cls(), *(apply_changes(each, make) for each in steps))
-        twin = commit_concurrently(db, IIBTree(), *(apply_changes(each, lambda _: range(99)) for each in steps))
-        assert (merged is None) == (twin is None), steps
-        if merged is not None:
-            assert theirs.keys().isdisjoint(ours), steps
-            assert merged == {key: names[at] for key, at in (old | theirs | ours).items() if at is not None}, steps
-        outcomes[merged is None] += 1
-    assert outcomes[True] and outcomes[False]
+        return {key: repr(value) for key, value in merged.items()}
 
 
 def merge(old, theirs, ours, cls=IOBucket):
-    return find_resolver(cls(), REFERENCES)((old,), (theirs,), (ours,))[0]
+    """Return the merged keys and values, or None after a conflict."""
+    try:
+        return find_resolver(cls(), REFERENCES)((old,), (theirs,), (ours,))[0]
+    except (ConflictError, MergeRefused):
+        return None
+
+
+def make_references():
+    return [PersistentReference(bytes([number]) * 8) for number in range(2)]
 
 
 @pytest.mark.parametrize("cls", [IOBucket, IOBucketPy])
-def test_a_change_between_any_two_values_is_kept_or_conflicts(cls):
-    targets = [PersistentReference(bytes([number]) * 8) for number in range(2)]
-    olds, copies, news = (make_values_without_weak_references(targets) for _ in range(3))
+def test_a_change_between_any_two_values_is_kept_unless_it_replaces_a_reference(cls):
+    targets = make_references()
+    olds, copies, news = (make_values(*targets) for _ in range(3))
     for was, now in permutations(range(len(olds)), 2):
-        old, changed = (0, 0, 1, olds[was]), (0, 0, 1, news[now])
-        inserted = (0, 0, 1, copies[was], 2, 0)
-        assert repr(merge(old, changed, inserted, cls)) == repr(merge(old, inserted, changed, cls))
-        assert repr(merge(old, changed, inserted, cls)) == repr((*changed, 2, 0))
-        for other in ((0, 0), (0, 0, 1, "another value"), changed):
-            with pytest.raises(ConflictError):
-                merge(old, changed, other, cls)
+        # BTrees cannot compare the value of key 0.
+        old, changed = (0, Unordered(0), 1, olds[was]), (0, Unordered(0), 1, news[now])
+        inserted = (0, Unordered(0), 1, copies[was], 2, 0)
+        expected = repr(None if "PR(" in repr(olds[was]) else (*changed, 2, 0))
+        assert repr(merge(old, changed, inserted, cls)) == repr(merge(old, inserted, changed, cls)) == expected
+        for other in ((0, Unordered(0)), (0, Unordered(0), 1, "another value"), changed):
+            assert merge(old, changed, other, cls) is None
 
 
-def make_values_without_weak_references(targets):
-    values = make_values({"targets": (Target(1), Target(2))})[:-2]
-    return [*(each for each in values if "Target" not in repr(each)), *targets, *({7: each} for each in targets)]
+@pytest.mark.parametrize(
+    ("make_old", "make_new", "merges"),
+    [
+        (lambda a, b: {1: a}, lambda a, b: {0: b, 1: a}, True),
+        (lambda a, b: {1: [a, 1]}, lambda a, b: {1: [a, 2, b]}, True),
+        (lambda a, b: OrderedDict(x=a, y=1), lambda a, b: OrderedDict(x=a, y=2), True),
+        (lambda a, b: Unordered((a, 1)), lambda a, b: Unordered((a, 2)), True),
+        (lambda a, b: {1: a, 2: b}, lambda a, b: {1: b, 2: a}, False),
+        (lambda a, b: {1: a, 2: None}, lambda a, b: {1: None, 2: a}, False),
+        (lambda a, b: {1: a}, lambda a, b: {}, False),
+        (lambda a, b: OrderedDict(x=a), lambda a, b: OrderedDict(x=b), False),
+        (lambda a, b: {1: {Unordered(a)}}, lambda a, b: {1: {Unordered(b)}}, False),
+    ],
+)
+def test_a_reference_must_stay_in_its_place(make_old, make_new, merges):
+    targets = make_references()
+    old, new, copy = (make(*targets) for make in (make_old, make_new, make_old))
+    assert (merge((0, {}, 1, old), (0, {}, 1, new), (0, {}, 1, copy, 2, 0)) is not None) == merges
 
 
-def test_a_reference_is_compared_by_its_object_and_its_class():
+def test_a_change_of_the_class_in_a_reference_is_not_dropped():
     def refer(class_name):  # ZODB creates a placeholder for a missing class in each state
         return PersistentReference((bytes(8), BadClass("missing", class_name)))
 
-    for name in ("Old", "New"):
-        merged = merge((1, refer("Old")), (1, refer(name), 2, 0), (1, refer("Old"), 3, 0))
-        assert merged[1].klass == ("missing", name) and merged[2:] == (2, 0, 3, 0)
+    assert merge((1, refer("Old")), (1, refer("Old"), 2, 0), (1, refer("Old"), 3, 0))[2:] == (2, 0, 3, 0)
+    assert merge((1, refer("Old")), (1, refer("New"), 2, 0), (1, refer("Old"), 3, 0)) is None
+    assert merge((1, refer("Old")), (1, refer("New"), 2, 0), (1, refer("New"), 3, 0))[1].klass[1] == "New"
 
 
 @pytest.mark.parametrize("cls", [OOBucket, OOBucketPy])
-def test_a_change_of_a_keys_type_is_kept(cls):
-    for changes in permutations([(1.0, {}), (1, {}, 2, {})]):
-        assert repr(merge((1, {}), *changes, cls)) == "(1.0, {}, 2, {})"
+def test_a_change_of_a_keys_type_is_not_dropped(cls):
+    for changes in permutations([(1.0, 0), (1, 0, 2, 0)]):
+        assert repr(merge((1, 0), *changes, cls)) in ("(1.0, 0, 2, 0)", "None")
+    for changes in permutations([(1.0, Unordered(0)), (1, Unordered(0), 2, 0)]):
+        assert repr(merge((1, Unordered(0)), *changes, cls)) == "(1.0, Unordered(0), 2, 0)"
+
+
+@pytest.mark.parametrize("first", [int, dict], ids=["ordered", "unordered"])
+def test_keys_may_be_none_or_unhashable(first):
+    merged = merge((None, first(), [2], 0), (None, first(), [1], 1, [2], 0), (None, first(), [2], 2), OOBucket)
+    assert merged == (None, first(), [1], 1, [2], 2)
 
 
 @pytest.mark.parametrize("make_part", [list, set])
 def test_sharing_a_mutable_part_is_a_change(make_part):
     shared = make_part()
-    merged = merge((1, [make_part(), make_part()]), (1, [shared, shared]), (1, [make_part(), make_part()], 2, 0))
-    assert merged[1][0] is merged[1][1]
+    old, theirs, ours = [make_part(), make_part()], [shared, shared], [make_part(), make_part()]
+    assert merge((1, old), (1, theirs), (1, ours, 2, 0)) is None
+    merged = merge((0, {}, 1, old), (0, {}, 1, theirs), (0, {}, 1, ours, 2, 0))
+    assert merged[3][0] is merged[3][1]
+
+
+@pytest.mark.parametrize("first", [int, dict], ids=["ordered", "unordered"])
+def test_a_merge_does_not_separate_a_changed_value_from_a_part_that_it_shares(first):
+    def make_state(number):
+        shared = []
+        return 0, first(), 1, (shared, number), 2, shared
+
+    assert merge(make_state(0), make_state(1), (*make_state(0), 3, 0)) is None
+    assert merge(make_state(0), (*make_state(0), 4, 0), (*make_state(0), 3, 0))[6:] == (3, 0, 4, 0)
+
+
+class Sentinel:
+    """A global that is pickled by name, as `Missing.Value` is."""
+
+    def __reduce__(self):
+        return "SENTINEL"
+
+
+SENTINEL = Sentinel()
+
+
+@pytest.mark.parametrize("first", [int, dict], ids=["ordered", "unordered"])
+@pytest.mark.parametrize(
+    "make", [lambda: "ab".upper(), lambda: tuple(range(2)), lambda: Decimal(1), lambda: SENTINEL, lambda: Sentinel]
+)
+def test_sharing_an_immutable_part_or_a_global_is_no_change(first, make):
+    shared = make()
+    old = 0, first(), 1, (make(), make())
+    theirs = 0, first(), 1, (shared, shared), 2, shared
+    ours = 0, first(), 1, (make(), make()), 3, 0
+    assert merge(old, theirs, ours) == (*theirs, 3, 0)
 
 
 class Vertex:
