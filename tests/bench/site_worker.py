@@ -72,8 +72,11 @@ def start_plone(directory: Path) -> Path:
     return Path(raftstorage.client.__file__).parents[2]
 
 
-def start_server(name: str, directory: Path, delay: float | None) -> Server:
-    """Start a server with a copy of the site. Unless `delay` is None, every link passes through a proxy."""
+def start_server(name: str, directory: Path, delay: float | None, **options: Any) -> Server:
+    """Start a server with a copy of the site. Unless `delay` is None, every link passes through a proxy.
+
+    `options` are for a `LocalCluster` without a delay.
+    """
     work, earlier = _resources.enter_context(tempfile.TemporaryDirectory()), psutil.Process().children()
     start = _resources.enter_context
     if name == ZEO:
@@ -82,7 +85,8 @@ def start_server(name: str, directory: Path, delay: float | None) -> Server:
     elif name == RELSTORAGE:
         address = start(postgresql_server()).dsn if delay is None else start(delayed_postgresql(delay))
     else:
-        address = start(LocalCluster(start_timeout=120) if delay is None else delayed_cluster(delay)).addresses
+        cluster = LocalCluster(start_timeout=120, **options) if delay is None else delayed_cluster(delay)
+        address = start(cluster).addresses
     server = Server(name, address, [each.pid for each in psutil.Process().children() if each not in earlier], work)
     with closing(site.open_site_file(directory)) as source, closing(server.open_storage()) as target:
         if name == ZEO:
@@ -178,4 +182,8 @@ def run_editors(name: str, edit: Any, folders: range, seconds: float) -> tuple[p
 def check_site(server: Server) -> str:
     with site.serve_from(server.open_storage()) as db:
         trees, answers = plone_catalog.check_trees(db), plone_catalog.compare_with_rebuilt_catalog(db)
-    return f"{trees:,} trees are intact, and {answers:,} answers of the catalog equal those of a rebuilt catalog."
+        relations = plone_catalog.compare_with_rebuilt_relations(db)
+    return (
+        f"{trees:,} trees are intact. {answers:,} answers of the catalog, and {relations:,} of the relation "
+        "catalog, equal those of rebuilt catalogs."
+    )
