@@ -186,14 +186,14 @@ class Call(NamedTuple):
     size: int = 0
 
 
-def vote_call(transaction_id: bytes, body: Body, ticket: int = 0) -> Call:
-    """Build the call for the first phase of committing `body`. See `Vote.ticket` in storage.proto."""
+def vote_call(transaction_id: bytes, body: Body, ticket: int = 0, has_merged: bool = False) -> Call:
+    """Build the call for the first phase of committing `body`. See `Vote` in storage.proto for the arguments."""
+    message = pb.Vote(transaction_id=transaction_id, ticket=ticket, has_merged=has_merged)
     if isinstance(body, LargeBody):
-        message = pb.Vote(
-            transaction_id=transaction_id, transaction=body.header, parts=len(body.parts), ticket=ticket
-        )
+        message.transaction, message.parts = body.header, len(body.parts)
         return Call("vote", message, body.parts, body.size)
-    return Call("vote", pb.Vote(transaction_id=transaction_id, transaction=body, ticket=ticket), size=len(body))
+    message.transaction = body
+    return Call("vote", message, size=len(body))
 
 
 def commit_call(

@@ -162,6 +162,9 @@ class ActiveTransaction:
         self._undo_bases: dict[bytes, bytes] = {}  # the serial that each undone object's record is based on
         # The oids whose conflicts were resolved. They outlast a failed vote, as the merged records do.
         self._resolved: dict[bytes, None] = {}
+        # The records that merges have replaced. A further merge starts from such a record, because its base is
+        # usually cached, whereas loading the base of the merged record would keep other commits waiting.
+        self._unmerged: dict[bytes, Record] = {}
 
     @property
     def active(self) -> ActiveTransaction:
@@ -245,6 +248,7 @@ class ActiveTransaction:
         for oid in oids:
             self._checks.pop(oid, None)
             self._resolved.pop(oid, None)
+            self._unmerged.pop(oid, None)
             self._undo_bases.pop(oid, None)
             if self.blobs is not None:
                 self.blobs.discard(oid)
@@ -263,6 +267,8 @@ class ActiveTransaction:
         if self.blobs is not None:
             self.blobs.discard(oid)
         self._restored.discard(oid)
+        if earlier is not None:
+            self._unmerged.pop(oid, None)
         records[oid] = record
         if (total > MAX_MEMORY_BYTES or len(records) > MAX_MEMORY_RECORDS) and type(records) is dict:
             self.records = SpooledRecords(records.values())
@@ -386,8 +392,7 @@ class ActiveTransaction:
             node = cluster.local_node
             if node is not None and isinstance(body, bytes) and (address := self._vote_local(node, body)):
                 return body, (), address
-            call = vote_call(self.transaction_id, body, self.ticket)
-            call.message.has_merged = has_merged
+            call = vote_call(self.transaction_id, body, self.ticket, has_merged)
             try:
                 event, address = (cluster.tracing or cluster).call_leader(call, epoch=self.epoch)
             except ClusterError as error:
@@ -449,7 +454,7 @@ class ActiveTransaction:
         as a new object: it was removed by a pack, or is in the base of a DemoStorage.
         """
         metrics = self.storage.cluster.metrics
-        record = self.records.get(failure.oid)
+        record = self._unmerged.get(failure.oid) or self.records.get(failure.oid)
         if failure.reason == pb.READ_CONFLICT or record is None:
             metrics.count_conflict("read")
             raise conflict_error(failure)
@@ -493,6 +498,8 @@ class ActiveTransaction:
             raise
         metrics.count_conflict("resolved")
         self._put(Record(record.oid, committed, data))
+        if type(self.records) is dict:  # a spooled transaction may merge more than fits into memory
+            self._unmerged[record.oid] = record
         return True
 
     def _load_committed(self, failure: pb.Failure) -> bytes:

@@ -157,6 +157,31 @@ def test_a_failed_merge_holds_no_lock_until_the_abort(nodes, stack, monkeypatch,
     assert rival.read() == 300 + votes_again
 
 
+def test_no_merge_loads_its_base_from_the_cluster(nodes, stack):
+    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    _merging.steps, misses = [rival.add], storage.cache.misses
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    assert (storage.cache.misses, rival.read()) == (misses, 201)
+
+
+@pytest.mark.parametrize("discards", [False, True])
+def test_a_record_that_is_stored_again_after_a_failed_vote_replaces_its_merge(nodes, stack, discards):
+    def refuse():
+        raise ConflictError
+
+    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    ((oid, first),) = storage._committer.require_active(metadata).records.items()
+    _merging.steps = [rival.add, refuse]
+    with pytest.raises(ConflictError):
+        storage.tpc_vote(metadata)
+    storage.discard_pending([oid] if discards else [], metadata)
+    storage.store(oid, first.base_serial, zodb_pickle(Counter(7)), "", metadata)
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    assert rival.read() == 207
+
+
 def test_a_merge_continues_after_its_lock_is_lost_in_a_leader_change(tmp_path, stack):
     nodes = stack.enter_context(start_nodes(tmp_path, 3, lease_ms=600_000))
     storage, metadata, rival = begin_late_commit(stack, nodes.addresses)
