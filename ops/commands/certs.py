@@ -116,12 +116,63 @@ def issue(
             )
     if as_json:
         print_json({"certificates": issued})
+    _warn_if_authority_expires_first(ca, all_names, err=as_json)
+
+
+@certs_app.command()
+@cli_command
+def kubernetes(
+    release: Annotated[str, typer.Argument(metavar="RELEASE", help="Name of the Helm release.")],
+    namespace: Annotated[str, typer.Option("--namespace", "-n", help="Namespace of the release.")] = "default",
+    databases: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAMES",
+            help="Issue a writer's certificate for each of these databases. The default database is 1. Repeat "
+            "the option or use commas for several.",
+        ),
+    ] = None,
+    host: Annotated[
+        list[str] | None, typer.Option(help="Another name or IP address of the nodes, such as an external one.")
+    ] = None,
+    fullname: Annotated[
+        str, typer.Option(help="Name of the StatefulSet, if the chart has an alias or a name override.")
+    ] = "",
+    cluster_domain: Annotated[str, typer.Option(help="The chart's value clusterDomain.")] = "cluster.local",
+    directory: _Directory = _DEFAULT_DIRECTORY,
+) -> None:
+    """Issue or renew all certificates of a Helm release, and print their Secrets for `kubectl apply -f -`.
+
+    The Secrets are RELEASE-tls for the nodes, operator-tls and reader-tls for the Jobs, and DATABASE-tls for each
+    database's applications. They contain private keys. If --dir has no CA, this command creates one.
+    """
+    ca = _open_authority(directory)
+    from raftstorage.ops.certificates.authority import AUTHORITY_DAYS
+    from raftstorage.ops.certificates.kubernetes import build_secret, list_node_hosts, plan_certificates
+
+    hosts = [*list_node_hosts(release, namespace, cluster_domain, fullname), *_split_commas(host)]
+    planned = plan_certificates(release, hosts, _split_commas(databases), ca.issued())
+    if not ca.has_authority():
+        ca.create_authority(AUTHORITY_DAYS)
+        echo(f"created a new CA in {directory.absolute()}. Keep it secret, and use it for renewals", err=True)
+    for name, roles, its_hosts in planned:
+        facts = ca.issue(name, roles=roles, hosts=its_hosts)
+        echo(f"{name}-tls: {', '.join(facts.roles)}, until {facts.ends:%Y-%m-%d}", err=True)
+    names = [each.name for each in planned]
+    if others := [name for name in ca.issued() if name not in names]:
+        echo(f"these other certificates in {directory} were not renewed: {', '.join(others)}", err=True)
+    _warn_if_authority_expires_first(ca, names, err=True)
+    secrets = [build_secret(directory / name, namespace) for name in names]
+    print_json({"apiVersion": "v1", "kind": "List", "items": secrets})
+
+
+def _warn_if_authority_expires_first(ca: Authority, names: list[str], *, err: bool) -> None:
     _, authority = max(ca.authorities().items())
-    if any(ca.issued()[name].ends > authority.ends for name in all_names):
+    if any(ca.issued()[name].ends > authority.ends for name in names):
         echo(
             f"these certificates will be rejected after {authority.ends:%Y-%m-%d}, when their CA "
             "expires. Create a new CA before then with `certs init --again`",
-            err=as_json,
+            err=err,
         )
 
 

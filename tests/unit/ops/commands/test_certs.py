@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import sys
 from collections.abc import Callable
@@ -105,3 +106,52 @@ def test_certificate_with_a_numeric_name_can_be_revoked(certs: Certs) -> None:
     assert "1 is revoked" in certs("withdraw", "./1").stdout
     certs("issue", "1", "--role", "writer")
     assert "removed authority 1" in certs("withdraw", "authority/1").stdout
+
+
+def issue_for_release(certs: Certs, *arguments: str) -> dict[str, list[str]]:
+    """Run `certs kubernetes`, check its Secrets against the directories, and return their roles by name."""
+    done = certs("kubernetes", "-n", "db", *arguments)
+    assert done.exit_code == 0, done.stderr
+    roles = {each["name"]: each["roles"] for each in json.loads(certs("list", "--json").stdout)["certificates"]}
+    found = {}
+    for secret in json.loads(done.stdout)["items"]:
+        name = secret["metadata"]["name"].removesuffix("-tls")
+        files = {file.name: file.read_bytes() for file in Path("certs", name).glob("[!.]*")}
+        assert {key: base64.b64decode(value) for key, value in secret["data"].items()} == files
+        assert (secret["kind"], secret["metadata"]["namespace"]) == ("Secret", "db")
+        found[name] = roles[name]
+    return found
+
+
+JOBS = {"operator": ["operator"], "reader": ["reader"]}
+
+
+def test_a_release_is_issued_and_renewed_under_one_ca(certs: Certs) -> None:
+    expected = JOBS | {"objects": ["peer"], "shop": ["writer/shop"], "1-writer": ["writer/1"]}
+    assert issue_for_release(certs, "objects", "--databases", "shop,1", "--host", "db.example") == expected
+    before = {name: Path("certs/objects", name).read_bytes() for name in ("ca.crt", "tls.crt")}
+    certs("issue", "shop", "--role", "writer/shop,reader/blog")
+    certs("withdraw", "1-writer")
+
+    renewed = issue_for_release(certs, "objects", "--databases", "shop")
+    assert sorted(renewed["shop"]) == ["reader/blog", "writer/shop"]
+    assert [Path("certs/objects", name).read_bytes() == old for name, old in before.items()] == [True, False]
+    assert Path("certs/objects/ca.crl").exists() and "db.example" in certs("list", "--json").stdout
+    assert "were not renewed: shop" in certs("kubernetes", "objects").stderr
+
+
+def test_no_certificate_of_a_release_takes_the_name_of_another(certs: Certs) -> None:
+    databases = ("--databases", "shop,reader,authority,My_Blog")
+    writers = {f"{name}-writer": [f"writer/{name}"] for name in ("shop", "reader", "authority")}
+    writers["my-blog"] = ["writer/My_Blog"]
+    assert issue_for_release(certs, "shop", *databases) == JOBS | writers | {"shop": ["peer"]}
+    assert issue_for_release(certs, "my-blog", *databases) == JOBS | writers | {"my-blog-peer": ["peer"]}
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["Objects", "a.b", "objects -n a/b", "objects --databases a/b", "objects --host a:1", "x --databases a,A,a_"],
+)
+def test_an_invalid_release_creates_nothing(certs: Certs, arguments: str) -> None:
+    done = certs("kubernetes", *arguments.split())
+    assert (done.exit_code, done.stdout, Path("certs").exists()) == (2, "", False)
