@@ -287,7 +287,7 @@ class Hello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., client_id: _Optional[str] = ..., cluster_id: _Optional[str] = ..., after_tid: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., min_protocol_version: _Optional[int] = ..., takes_pages: _Optional[bool] = ..., history: _Optional[str] = ..., could_serve: _Optional[bool] = ..., looks_out: _Optional[bool] = ..., takes_gathered: _Optional[bool] = ..., catches_up: _Optional[bool] = ..., database: _Optional[str] = ..., allows_fallback: _Optional[bool] = ..., process_token: _Optional[int] = ..., epoch_tid: _Optional[bytes] = ..., epoch: _Optional[bytes] = ..., name: _Optional[str] = ..., host: _Optional[str] = ..., process: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "common_tid", "epoch", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves", "witnesses", "relays", "pings")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "last_tid", "leader", "max_record_bytes", "max_transaction_bytes", "lease_ms", "min_protocol_version", "level", "packed", "set_back", "common_tid", "epoch", "read_only", "zone", "read_weight", "session", "finishes", "exclusive", "commits", "database", "host_id", "max_chunk_bytes", "reserves", "witnesses", "relays", "pings", "restore_refusal")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -316,6 +316,7 @@ class Welcome(_message.Message):
     WITNESSES_FIELD_NUMBER: _ClassVar[int]
     RELAYS_FIELD_NUMBER: _ClassVar[int]
     PINGS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     node_id: int
@@ -344,7 +345,8 @@ class Welcome(_message.Message):
     witnesses: bool
     relays: bool
     pings: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., common_tid: _Optional[bytes] = ..., epoch: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ..., witnesses: _Optional[bool] = ..., relays: _Optional[bool] = ..., pings: _Optional[bool] = ...) -> None: ...
+    restore_refusal: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., max_record_bytes: _Optional[int] = ..., max_transaction_bytes: _Optional[int] = ..., lease_ms: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., level: _Optional[int] = ..., packed: _Optional[bytes] = ..., set_back: _Optional[bool] = ..., common_tid: _Optional[bytes] = ..., epoch: _Optional[bytes] = ..., read_only: _Optional[bool] = ..., zone: _Optional[str] = ..., read_weight: _Optional[int] = ..., session: _Optional[str] = ..., finishes: _Optional[bool] = ..., exclusive: _Optional[bool] = ..., commits: _Optional[bool] = ..., database: _Optional[str] = ..., host_id: _Optional[str] = ..., max_chunk_bytes: _Optional[int] = ..., reserves: _Optional[bool] = ..., witnesses: _Optional[bool] = ..., relays: _Optional[bool] = ..., pings: _Optional[bool] = ..., restore_refusal: _Optional[str] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("term", "node_id", "address", "members", "level", "history", "past", "standing", "given_up")

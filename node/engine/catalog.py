@@ -145,6 +145,10 @@ class Catalog:
         """Return whether a recent command with this request id has taken effect."""
         return request_id in self._request_keys
 
+    def has_request_with_prefix(self, prefix: bytes) -> bool:
+        """Return whether a recent command has a request id that starts with `prefix`. Thread-safe."""
+        return any(each.startswith(prefix) for each in list(self._request_keys))
+
     def check(self, command: pb.CatalogCommand) -> None:
         """Raise CatalogError if the command would be refused now. This changes nothing."""
         self._rows_after(command)

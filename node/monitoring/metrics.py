@@ -38,7 +38,7 @@ from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import Installation, Validity
-from raftstorage.proto.settings.upkeep import BACKUP_TRY, CONTINUOUS_JOBS, OFFLOAD, PACK, VERIFY
+from raftstorage.proto.settings.upkeep import BACKUP_TRY, CONTINUOUS_JOBS, OFFLOAD, PACK, RESTORE, VERIFY
 from raftstorage.proto.transport.tls import TlsFiles
 
 if TYPE_CHECKING:
@@ -230,7 +230,8 @@ class NodeMetrics:
         )
         self._job_failing = gauge(
             "job_failing",
-            "1 if the offloader or a verification has found a problem, or a separate periodic job is late",
+            "1 if the offloader or a verification has found a problem, the initial restore was refused, or a "
+            "separate periodic job is late",
             "task",
         )
         self.database_bytes = gauge("database_bytes", "Approximate size of the database on disk")
@@ -386,7 +387,7 @@ class NodeMetrics:
 
     def watch_jobs(self, is_failing: Callable[[str], bool]) -> None:
         """Export which jobs fail. `is_failing` is called in the HTTP thread."""
-        for job in (OFFLOAD, PACK, VERIFY, BACKUP_TRY):
+        for job in (OFFLOAD, PACK, VERIFY, BACKUP_TRY, RESTORE):
             self._job_failing.labels(job).set_function(partial(is_failing, job))
 
     def watch_starts(self, starts: Sequence[float], planned: Sequence[float]) -> None:

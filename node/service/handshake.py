@@ -9,6 +9,7 @@ from typing import NamedTuple
 from raftstorage.node.raft.membership import MemberRole, Membership
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.database_names import Selection, select_database
+from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.validation import SessionLimits, check_compatible
 from raftstorage.node.transactions.errors import failure
@@ -102,6 +103,7 @@ def welcome_message(
         read_weight=share.weight,
         relays=share.relays,
         pings=True,
+        restore_refusal=find_restore_refusal(driver.node.databases, limits),
     )
 
 

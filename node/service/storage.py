@@ -646,6 +646,9 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         if isinstance(found, pb.Failure):
             if found.reason == pb.READ_ONLY:
                 session.caller.log_denial(found.message)
+            elif found.reason == pb.NO_SUCH_DATABASE:  # the initial restore may not have created it yet
+                databases = self._driver.node.databases
+                return check_initial_restore(databases, self.limits, session.caller, hello) or found
             return found
         return (
             check_identity(hello, self.database_id, self._leader(), self._versions.protocol)

@@ -87,6 +87,7 @@ class SessionLimits:
         max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
         follows: The node has --follow, so its unused default database must not accept a first transaction.
         await_restore: The node has --await-restore.
+        restore_source: The node's --restore-source.
         without_backup: The node has --without-backup.
         has_backup_job: The node has --separate-job backup.
     """
@@ -108,6 +109,7 @@ class SessionLimits:
     max_reservation_ms: int = 10_000
     follows: bool = False
     await_restore: bool = False
+    restore_source: str = ""
     without_backup: bool = False
     has_backup_job: bool = False
 

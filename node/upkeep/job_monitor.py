@@ -14,9 +14,10 @@ from raftstorage.node.diagnostics.upkeep import format_names
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.options import NodeOptions
+from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.upkeep.facts import list_unpacked
 from raftstorage.proto.admin_pb2 import VerifyReport
-from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, VERIFY, parse_separate_jobs
+from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, RESTORE, VERIFY, parse_separate_jobs
 from raftstorage.proto.util.text import format_duration
 
 #: How often the history is read for the metrics.
@@ -24,7 +25,7 @@ PACK_CHECK_SECONDS = 300.0
 
 
 class JobMonitor:
-    """Watches the offloader, verifications, and the separate pack and test restore.
+    """Watches the offloader, verifications, the initial restore, and the separate pack and test restore.
 
     A verification leaves no record in the log, so the node forgets verifications when it restarts. `now` returns
     the cluster's time. `is_failing` is thread-safe; everything else needs the event loop.
@@ -34,6 +35,7 @@ class JobMonitor:
         self, options: NodeOptions, databases: Databases, now: Callable[[], float], is_leader: Callable[[], bool]
     ) -> None:
         self._ages = parse_separate_jobs(options.separate_job)
+        self._options = options
         self._adviser = Adviser(options.helm_release)
         self._databases = databases
         self._now = now
@@ -74,19 +76,31 @@ class JobMonitor:
             OFFLOAD: tier.problem and not tier.halted,
             PACK: self._unpacked,
             VERIFY: self._list_corrupt(),
+            RESTORE: self._find_restore_refusal(),
         }
         return bool(has_failed.get(job)) or self._is_late(job)
 
     def list_problems(self) -> Iterator[str]:
-        """Describe corrupt data, and on the leader also the jobs that are late."""
+        """Describe corrupt data, and on the leader also a refused restore and the jobs that are late."""
         if names := self._list_corrupt():
             yield format_problem(
                 f"the last verification found corrupt data in {format_names(names)}",
                 "run raftstorage verify --all, and follow its advice",
             )
+        if refusal := self._find_restore_refusal():
+            advice = self._adviser.choose(
+                "restore into empty directories. To keep this data, restart the nodes without --await-restore",
+                chart="restore without the old volumes (docs/operations/kubernetes-operations.md, Restore a "
+                "backup). To keep this data, remove the value restore.from",
+            )
+            effect = "Applications get that data, and no backup starts in a new location"
+            yield format_problem(f"the restore was refused, because {refusal}. {effect}", advice)
         for job in filter(self._is_late, (VERIFY, BACKUP_TRY) if self._is_leader() else ()):
             text = f"the {job} job has not finished for more than {format_duration(self._ages[job])}"
             yield format_problem(text, self._adviser.check_job_log(job))
+
+    def _find_restore_refusal(self) -> str:
+        return find_restore_refusal(self._databases, self._options) if self._is_leader() else ""
 
     def _list_corrupt(self) -> list[str]:
         rows = map(self._databases.catalog.rows.get, list(self._corrupt))

@@ -256,6 +256,10 @@ class NodeConfig:
         Group.PROGRAMS, "NAMESPACE/NAME", "",
         "This node's Helm release, so that `status` gives advice for the chart.",
     )
+    restore_source: str = _option(
+        Group.PROGRAMS, "TEXT", "",
+        "With --await-restore, the --source of the awaited restore, so that `status` reports the data of another.",
+    )
 
 
 @dataclass(frozen=True)

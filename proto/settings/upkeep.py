@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from raftstorage.proto.util.text import parse_duration
 
 BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
+#: The initial restore, which nodes never run themselves.
+RESTORE = "restore"
 #: The replicator of a secondary site. Unlike the other jobs, it runs on every node.
 FOLLOW = "follow"
 

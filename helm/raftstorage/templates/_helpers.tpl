@@ -215,7 +215,7 @@ capabilities: {drop: [ALL]}
 {{- else if and $issuer.name (or $tls.operatorSecretName $tls.readerSecretName) -}}
 {{- fail "tls.issuer.name cannot be combined with tls.operatorSecretName or tls.readerSecretName: the issuer also creates the operator and reader certificates" -}}
 {{- else if and $tls.extraHosts (not $issuer.name) -}}
-{{- fail "tls.extraHosts needs tls.issuer.name, because the chart does not issue the certificate in tls.secretName: add the names with `raftstorage certs issue --host`" -}}
+{{- fail "tls.extraHosts needs tls.issuer.name, because the chart does not issue the certificate in tls.secretName: add the names with `raftstorage certs kubernetes --host`" -}}
 {{- else if $issuer.name -}}
 peer: {{ $name }}-peer-tls
 operator: {{ $name }}-operator-tls

@@ -177,6 +177,10 @@ spec:
             - name: RAFTSTORAGE_NODE_SEPARATE_JOB
               value: {{ . | quote }}
             {{- end }}
+            {{- if include "raftstorage.restoreEnabled" . }}
+            - name: RAFTSTORAGE_NODE_RESTORE_SOURCE
+              value: {{ include "raftstorage.restoreSource" . | quote }}
+            {{- end }}
             # Kubernetes 1.35 and later copies the machine's zone label to the pod. The chart also sets it from nodeSelector.
             - name: ZONE
               valueFrom:

@@ -9,6 +9,9 @@
 {{- $_ := set $pod "serviceAccountName" $name }}
 {{- $_ := set (first $pod.containers) "resources" (include "raftstorage.storeResources" $restore | fromYaml) }}
 {{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $restore) }}
+{{- /* This is a variable and not an option, because older images would reject the option. */}}
+{{- $source := dict "name" "RAFTSTORAGE_RESTORE_SOURCE" "value" (include "raftstorage.restoreSource" .) }}
+{{- $_ := set (first $pod.containers) "env" (append (first $pod.containers).env $source) }}
 {{- /* Init containers run in order, so the databases and quotas follow the restore. */}}
 {{- $containers := $pod.containers }}
 {{- range include "raftstorage.databaseSteps" . | fromYamlArray }}{{ $containers = concat $containers .pod.containers }}{{ end }}
@@ -34,6 +37,14 @@ spec:
   backoffLimit: 1000
   template:
     {{- $template | nindent 4 }}
+{{- end }}
+
+{{- /* Identifies the restore, so that the nodes notice volumes with the result of another restore. The cluster
+       records this text: with any other wording, restored releases would report their restore as refused. */}}
+{{- define "raftstorage.restoreSource" }}
+{{- with .Values.restore }}
+{{- trimSuffix "/" .from }}{{ with .at }} at {{ . }}{{ end }}{{ with .volume }} in {{ toJson . }}{{ end }}
+{{- end }}
 {{- end }}
 
 {{- /* Renders "true" if the release starts from a backup. The values are missing after an upgrade from an older chart. */}}

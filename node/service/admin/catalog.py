@@ -20,7 +20,7 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.admin.errors import AdminError
 from raftstorage.node.service.database_names import RequestedName, readable_rows, select_database
-from raftstorage.node.service.initial_restore import awaits_restore
+from raftstorage.node.service.initial_restore import AWAITS_RESTORE_MESSAGE, awaits_restore
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.writes.subscriptions import site_status, subscriber_statuses
 from raftstorage.proto import DATABASES_LEVEL, NAME_RECORDS_LEVEL, QUOTAS_LEVEL
@@ -69,11 +69,13 @@ class CatalogAdmin:
         if not name and caller.is_scoped:
             if rows := readable_rows(catalog, caller):
                 return rows[0]
-            raise AdminError(grpc.StatusCode.NOT_FOUND, f"no database for which {caller} has a role exists")
+            why = f" yet: {AWAITS_RESTORE_MESSAGE}" if self.awaits_restore() else ""
+            raise AdminError(grpc.StatusCode.NOT_FOUND, f"no database for which {caller} has a role exists{why}")
         found = select_database(catalog, RequestedName(name), caller)
         if isinstance(found, Failure):
             if found.reason == NO_SUCH_DATABASE:
-                raise AdminError(grpc.StatusCode.NOT_FOUND, found.message)
+                awaited = f"the database does not exist yet: {AWAITS_RESTORE_MESSAGE}"
+                raise AdminError(grpc.StatusCode.NOT_FOUND, awaited if self.awaits_restore() else found.message)
             caller.log_denial(found.message)
             raise AdminError(grpc.StatusCode.PERMISSION_DENIED, found.message)
         return found.row

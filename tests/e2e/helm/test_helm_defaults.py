@@ -71,6 +71,12 @@ def test_everything_waits_for_a_restore(helm: str) -> None:
     assert ("--allow-empty" in restore["args"]) != any(each.startswith("--at=") for each in restore["args"])
     assert mounted(pod | {"containers": [restore]})["/encryption"] == "old-key"
     assert "--await-restore" in command(stateful_set(manifests)["spec"]["template"]["spec"])
+    (node,) = stateful_set(manifests)["spec"]["template"]["spec"]["containers"]
+    awaited, recorded = (
+        [each["value"] for each in container["env"] if each["name"].endswith("_RESTORE_SOURCE")]
+        for container in (node, restore)
+    )
+    assert awaited == recorded and recorded[0].partition(" ")[0] == restore["args"][0]
     for task in ("backup", "backup-try", "verify"):
         python, _, script, _, program, *_ = command(task_pod(manifests, task)["spec"])
         assert (python, program) == ("python", "raftstorage") and "awaits_restore" in script
@@ -94,7 +100,7 @@ def test_no_pod_that_helm_waits_for_is_held_back_by_a_restore(helm: str) -> None
         (["restore.from=s3://bucket/new/", *BACKUP], "set backup.to to a new location"),
         (["restore.from=/backup"], "restore.volume must be set"),
         (["restore.from=s3://bucket/old", "follow.site=there:7441"], "cannot both be set"),
-        (["tls.secretName=nodes", "tls.extraHosts={db.example.com}"], "certs issue --host"),
+        (["tls.secretName=nodes", "tls.extraHosts={db.example.com}"], "certs kubernetes --host"),
     ],
 )
 def test_contradictory_values_are_refused(helm: str, values: list[str], error: str) -> None:
