@@ -148,11 +148,10 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         elif all(status.has_exited for status in statuses):
             advice = "start the nodes, or give other addresses with --database"
         if any(map(_is_waiting_to_join, statuses)):
-            yield Finding(
-                "there is no cluster yet",
-                "start the other nodes. Each node's log lists the nodes that it is waiting for",
-                grave=True,
-            )
+            advice = "start the other nodes. Each node's log lists the nodes that it is waiting for"
+            if any(map(_find_join_problem, statuses)):
+                advice = "correct the nodes' certificates. The nodes then load them, and form the cluster"
+            yield Finding("there is no cluster yet", advice, grave=True)
             return
         if all(DNS_ERROR in status.error for status in statuses):
             advice = "give the nodes' addresses with --database"
@@ -232,6 +231,11 @@ def _is_waiting_to_join(status: NodeStatus) -> bool:
     return _NO_CLUSTER_ERROR in status.error
 
 
+def _find_join_problem(status: NodeStatus) -> str:
+    """Return the problem with its certificate that a node without a cluster has reported, or ""."""
+    return status.error.partition(f"{_NO_CLUSTER_ERROR}: ")[2]
+
+
 def _denial_advice(denied: NodeStatus, statuses: Sequence[NodeStatus]) -> str:
     """Return the advice for making this node and the command accept each other's credentials."""
     advice = TLS_ADVICE
@@ -248,6 +252,9 @@ def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> F
     advice = "check its machine, its log and the network. If its process has exited, start it"
     if status.denied:
         advice = _denial_advice(status, statuses)
+    elif problem := _find_join_problem(status):
+        statement, advice = split_problem(problem)
+        text = f"{status.name}: {statement}"
     elif _is_waiting_to_join(status):
         return Finding(
             f"{status.name} is in no cluster yet", "start the nodes that its log says it is waiting for"
