@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -142,8 +143,12 @@ def offload(
                 if result.blobs or result.problems or result.sweep is not None:
                     _print_pass(result, as_json)
         doomed: list[File] = []
+
+        def on_delete(file: File) -> None:
+            if dry_run and (as_json or len(doomed) < MAX_LISTED_OBJECTS):
+                doomed.append(file)
+
         with _track_pass("checking" if dry_run else "offloading") as on_progress:
-            on_delete = doomed.append if dry_run else lambda file: None
             offloader = Offloader(cluster, open_database, store, settings, on_progress, on_delete)
             result = offloader.preview() if dry_run else offloader.run_once()
     _print_pass(result, as_json, doomed if dry_run else None)
@@ -175,7 +180,8 @@ def _print_pass(result: PassResult, as_json: bool, doomed: Sequence[File] | None
     for problem in result.problems:
         echo(problem, err=True)
     if (sweep := result.sweep) is not None:
-        _print_list([f"would delete {file.name} ({format_size(file.size)})" for file in doomed or ()])
+        if doomed:
+            _print_list((f"would delete {file.name} ({format_size(file.size)})" for file in doomed), sweep.deleted)
         echo(
             f"{deleted} {format_count(sweep.deleted, 'unused object')} ({format_size(sweep.deleted_bytes)}); "
             f"within the grace period: {format_count(sweep.pending, 'unused object')} "
@@ -185,17 +191,21 @@ def _print_pass(result: PassResult, as_json: bool, doomed: Sequence[File] | None
         echo("dry run: nothing was changed")
 
 
-def _print_list(lines: Sequence[str]) -> None:
-    for line in lines[:MAX_LISTED_OBJECTS]:
+def _print_list(lines: Iterable[str], total: int) -> None:
+    for line in islice(lines, MAX_LISTED_OBJECTS):
         echo(line)
-    if len(lines) > MAX_LISTED_OBJECTS:
-        echo(f"... and {len(lines) - MAX_LISTED_OBJECTS} more; --json lists all")
+    if total > MAX_LISTED_OBJECTS:
+        echo(f"... and {total - MAX_LISTED_OBJECTS} more; --json lists all")
 
 
-def _verify(cluster: Cluster, store: Store, read: bool) -> Verification:
+def _verify(cluster: Cluster, store: Store, *, read: bool, keeps_all: bool) -> Verification:
     with track_count("verifying", "blobs") as update:
         return verify_store(
-            TierCluster(cluster), store, read=read, on_progress=lambda done: update(done.blobs, done.total_blobs)
+            TierCluster(cluster),
+            store,
+            read=read,
+            max_defects=None if keeps_all else MAX_LISTED_OBJECTS,
+            on_progress=lambda done: update(done.blobs, done.total_blobs),
         )
 
 
@@ -224,7 +234,7 @@ def verify(
 ) -> None:
     """Check that every offloaded blob has its object in the blob store. Exits with status 1 if one does not."""
     with _open(location, from_, "verify", wait_timeout, dry_run=True) as (cluster, store):
-        found = _verify(cluster, store, read)
+        found = _verify(cluster, store, read=read, keeps_all=as_json)
     summary = (
         f"checked {format_count(found.blobs, 'blob')} ({format_size(found.bytes)}) by "
         f"{'checksum' if read else 'size'}"
@@ -234,9 +244,9 @@ def verify(
             {"blobs": found.blobs, "bytes": found.bytes, "read": read, "problems": _defects_as_json(found.defects)}
         )
     elif found.defects:
-        _print_list([str(each) for each in found.defects])
+        _print_list(map(str, found.defects), found.defect_count)
         command = f"raftstorage blobs repair{' --read' if read else ''}"
-        echo(f"{summary}: {len(found.defects)} cannot be read. To restore from a backup, run `{command}`")
+        echo(f"{summary}: {found.defect_count} cannot be read. To restore from a backup, run `{command}`")
     else:
         echo(f"{summary}: no problems")
     if found.defects:
@@ -261,14 +271,14 @@ def repair(
 
     Only the objects that `blobs verify` reports are written, and only with a copy that has the right checksum.
     """
-    from raftstorage.ops.tier.repair import repair as repair_blob
+    from raftstorage.ops.tier.repair import repair as repair_blobs
 
     repaired: list[Defect] = []
     lost: list[Defect] = []
     with _open(location, from_, "repair", wait_timeout, dry_run=dry_run) as (cluster, store):
         ownership = Ownership(TierCluster(cluster), store)
         ownership.require_related()
-        defects = _verify(cluster, store, read).defects
+        defects = _verify(cluster, store, read=read, keeps_all=True).defects
         if defects and not ownership.owners():
             echo(
                 f"warning: {store.name} is not this cluster's blob store yet. If the location is mistyped or not "
@@ -278,10 +288,7 @@ def repair(
             )
         archives = _open_backups(backup, cluster, defects, wait_timeout)
         with track_count("repairing", "blobs") as update:
-            for done, each in enumerate(defects, 1):
-                is_repaired = repair_blob(
-                    store, each.blob, archives.get(each.blob.key.folder, []), dry_run=dry_run
-                )
+            for done, (each, is_repaired) in enumerate(repair_blobs(store, defects, archives, dry_run=dry_run), 1):
                 (repaired if is_repaired else lost).append(each)
                 update(done, len(defects))
     if as_json:
@@ -290,8 +297,8 @@ def repair(
         )
     else:
         verb = "would repair" if dry_run else "repaired"
-        _print_list([f"{verb} {each.blob.key}, which {each.reason}" for each in repaired])
-        _print_list([f"no backup has a copy: {each}" for each in lost])
+        _print_list((f"{verb} {each.blob.key}, which {each.reason}" for each in repaired), len(repaired))
+        _print_list((f"no backup has a copy: {each}" for each in lost), len(lost))
         rest = f"; another backup is needed for {format_count(len(lost), 'object')}" if lost else ""
         echo(f"{verb} {format_count(len(repaired), 'object')}{rest}")
     if lost:
@@ -346,21 +353,24 @@ def adopt(
         tier = TierCluster(cluster)
         ownership = Ownership(tier, store)
         ownership.require_related()
-        found = _verify(cluster, store, read=False)
+        found = _verify(cluster, store, read=False, keeps_all=False)
         all_blobs = f"this cluster's {format_count(found.blobs, 'blob')}"
         if found.defects and not allow_missing:
             raise CommandError(
-                f"cannot adopt {store.name}: {len(found.defects):,} of {all_blobs} cannot be read from it "
+                f"cannot adopt {store.name}: {found.defect_count:,} of {all_blobs} cannot be read from it "
                 f"({found.defects[0]}). Check the location, and run `raftstorage blobs repair`. If no backup has "
                 "the blobs, use --allow-missing"
             )
-        unused, unused_bytes = count_unused(tier, store)
+        with track_count("listing", "objects") as update:
+            unused, unused_bytes = count_unused(
+                tier, store, lambda listed: update(listed, max(listed, found.blobs))
+            )
         summary = (
-            f"{store.name} has {found.blobs - len(found.defects):,} of {all_blobs}, and "
+            f"{store.name} has {found.blobs - found.defect_count:,} of {all_blobs}, and "
             f"{format_count(unused, 'other object')} ({format_size(unused_bytes)}), which sweeps delete after the "
             "grace period"
         )
-        fields = {"blobs": found.blobs, "missing": len(found.defects), "unused": unused}
+        fields = {"blobs": found.blobs, "missing": found.defect_count, "unused": unused}
         fields |= {"unused_bytes": unused_bytes, "dry_run": dry_run}
         if dry_run:
             print_result(f"{summary}\ndry run: nothing was changed", fields, as_json)

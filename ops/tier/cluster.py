@@ -12,6 +12,7 @@ from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.relays import has_untried_path
 from raftstorage.client.routing.retry import Call
+from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.tier.errors import Fenced, NodeCannotRead, TierError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import BLOB_TIER_LEVEL, MAX_TEXT_CHARS, TOKEN_BYTES, BlobKey
@@ -116,6 +117,7 @@ class TierCluster:
             reply = self._call(pb.Tier(find_unused=pb.FindUnused(keys=keys)))
             if not reply.is_packing:
                 return set(keys) - set(reply.unused)
+            report_progress()
             time.sleep(PACK_POLL_SECONDS)
 
     def require_readers(self, epoch: Epoch) -> None:

@@ -21,16 +21,17 @@ from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.retries import Failure, run_rounds
-from raftstorage.ops.supervision import report_error
+from raftstorage.ops.supervision import report_error, report_progress
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
 from raftstorage.ops.tier.ownership import Ownership
 from raftstorage.ops.tier.sweep import Sweep, SweepResult
-from raftstorage.ops.tier.transfer import find_defect, map_concurrently, upload
+from raftstorage.ops.tier.transfer import find_defect, upload
 from raftstorage.ops.tier.verify import verify
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.interface import File, Store, StoreError, Unavailable
 from raftstorage.proto.stores.locations import absolute_location
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import Z64, next_tid, previous_tid, timestamp_tid
 from raftstorage.proto.tier import MAX_MARKED_BLOBS, MAX_TEXT_CHARS, BlobKey, epoch_key
 from raftstorage.proto.util.text import format_count, sanitize_text
@@ -291,6 +292,7 @@ class Offloader:
         for page in TransactionReader(connection, database.last_tid, on_pack="continue").pages(
             next_tid(start), stop, only_local_blobs=True
         ):
+            report_progress()
             for each in page.transactions:
                 blobs = []
                 for record in each.records:
@@ -333,8 +335,12 @@ class Offloader:
         self._check_if_due()
         copy = partial(self._copy, connection.connection, result, self._has_failed_batch)
         had_failed, self._has_failed_batch = self._has_failed_batch, True  # restored if this batch succeeds
-        is_copied = map_concurrently(copy, batch, self._check_if_due)
-        copied = [blob for blob, is_in_store in zip(batch, is_copied, strict=True) if is_in_store]
+        copied = []
+        with RequestWindow(self._check_if_due) as window:  # every copy has ended before the mark is sent
+            for blob, is_in_store in window.map(copy, batch, lambda blob: blob.size):
+                if is_in_store:
+                    copied.append(blob)
+                self._check_if_due()
         mark = pb.MarkOffloaded(folder=database.folder, cursor=cursor, min_size=self._settings.min_size)
         for blob in copied:
             mark.blobs.add(oid=blob.key.oid, serial=blob.key.serial, size=blob.size, crc32c=blob.crc32c)
@@ -422,10 +428,10 @@ class Offloader:
         if sweep.objects - sweep.pending - sweep.deleted - sweep.undeletable >= expected:
             return ""
         # The listing may have been stale, so check each blob.
-        defects = verify(self._cluster, self._store, on_progress=lambda so_far: self._check_if_due()).defects
-        if not defects:
+        found = verify(self._cluster, self._store, max_defects=1, on_progress=lambda so_far: self._check_if_due())
+        if not found.defects:
             return ""
         return (
-            f"{format_count(len(defects), 'offloaded blob')} cannot be read from {self._store.name} "
-            f"({defects[0]}). Check the store's lifecycle rules, and run `raftstorage blobs repair`"
+            f"{format_count(found.defect_count, 'offloaded blob')} cannot be read from {self._store.name} "
+            f"({found.defects[0]}). Check the store's lifecycle rules, and run `raftstorage blobs repair`"
         )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import IO
+from typing import IO, NamedTuple
 
 import google_crc32c
 from raftstorage.client.backup.archive import Archive
@@ -17,9 +17,26 @@ from raftstorage.ops.backups.restore import download_blob
 from raftstorage.ops.connect.ancestry import find_in_both, read_position
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload
+from raftstorage.ops.tier.verify import Defect
 from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.stores.interface import Archived, Store
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, next_tid
+
+
+class _Copy(NamedTuple):
+    """A blob in a backup."""
+
+    archive: Archive
+    info: BlobInfo
+
+
+class _Repair(NamedTuple):
+    """A defect, the first copy to try, and the search for further copies."""
+
+    defect: Defect
+    first: _Copy | None
+    others: Iterator[_Copy]
 
 
 def find_backups(backups: BackupSet, database: Cluster, serials: Sequence[bytes]) -> list[Archive]:
@@ -42,26 +59,41 @@ def find_backups(backups: BackupSet, database: Cluster, serials: Sequence[bytes]
     return list(filter(is_related, map(backups.archive, ["", *ids])))
 
 
-def repair(store: Store, blob: OffloadedBlob, backups: Sequence[Archive], *, dry_run: bool = False) -> bool:
-    """Upload a blob from the first backup that has an intact copy. Returns False if no backup has one.
+def repair(
+    store: Store, defects: Iterable[Defect], backups: Mapping[str, Sequence[Archive]], *, dry_run: bool = False
+) -> Iterator[tuple[Defect, bool]]:
+    """Upload each blob from the first backup that has an intact copy, and yield whether there was such a copy.
 
-    With `dry_run`, the copy is only downloaded and checked. Raises StoreError.
+    `backups` has the backups of each database by its folder. With `dry_run`, the copies are only downloaded and
+    checked. Raises StoreError.
     """
-    for archive in backups:
-        for info in _find_copies(archive, blob):
-            try:
-                file = download_blob(archive, info)
-            except Unavailable:
-                raise
-            except BackupError as error:
-                report_damage(error, "skipping a copy in the backup")
-                continue
-            with file:
-                if _measure(file) == (blob.size, blob.crc32c):
-                    if not dry_run:
-                        _replace_object(store, blob, file)
-                    return True
-    return False
+
+    def plan(defect: Defect) -> _Repair:  # only this thread reads segments, because they are not thread-safe
+        blob = defect.blob
+        archives = backups.get(blob.key.folder, ())
+        copies = (_Copy(archive, info) for archive in archives for info in _find_copies(archive, blob))
+        return _Repair(defect, next(copies, None), copies)
+
+    def try_copy(blob: OffloadedBlob, copy: _Copy) -> bool:
+        try:
+            file = download_blob(*copy)
+        except Unavailable:
+            raise
+        except BackupError as error:
+            report_damage(error, "skipping a copy in the backup")
+            return False
+        with file:
+            is_intact = _measure(file) == (blob.size, blob.crc32c)
+            if is_intact and not dry_run:
+                _replace_object(store, blob, file)
+            return is_intact
+
+    def try_first(each: _Repair) -> bool:
+        return each.first is not None and try_copy(each.defect.blob, each.first)
+
+    with RequestWindow() as window:
+        for each, is_repaired in window.map(try_first, map(plan, defects), lambda each: each.defect.blob.size):
+            yield each.defect, is_repaired or any(try_copy(each.defect.blob, copy) for copy in each.others)
 
 
 def _replace_object(store: Store, blob: OffloadedBlob, file: IO[bytes]) -> None:

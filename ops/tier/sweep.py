@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import IO
 
-from raftstorage.ops.supervision import limit_time
+from raftstorage.ops.supervision import limit_time, report_progress
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import Fenced
 from raftstorage.ops.tier.ownership import Owner, Ownership
@@ -24,6 +24,7 @@ from raftstorage.ops.tier.transfer import COPY_BYTES
 from raftstorage.proto.delays import MAX_DELAY_SECONDS, format_warning
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.stores.interface import File, Missing, Refused, Store, StoreError
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tier import (
     BLOBS_PREFIX,
     MAX_PAGE_KEYS,
@@ -36,7 +37,7 @@ from raftstorage.proto.tier import (
 
 log = logging.getLogger(__name__)
 
-#: The ownership is checked again after this many deletions.
+#: The ownership is checked again after this many deletions have started.
 DELETIONS_PER_CHECK = 100
 #: A sweep is abandoned after this many consecutive deletions that were not refused, but failed. The retries of
 #: each such deletion can take minutes.
@@ -170,16 +171,17 @@ class Sweep:
         clock = self._cluster.query().clock / 1000
         if (lag := clock - (leader_time := limit_time(clock))) > MAX_DELAY_SECONDS:
             log.warning("%s", format_warning("the sweep", Delay(cause=Delay.TRUSTED_TIME, seconds=lag)))
-        due, obsolete = None, []
-        for file in reversed(list(self._store.files(SWEEPS_PREFIX))):
-            epoch = parse_number(file.name, SWEEPS_PREFIX)
-            if epoch is None or epoch >= self._first_open_epoch:
-                continue
-            if due or epoch < owner.first_epoch:
-                obsolete.append(file.name)
-            elif self._is_due(file.name, store_time, leader_time):
-                due = file.name
-        return due, obsolete
+        records = {
+            file.name: epoch
+            for file in reversed(list(self._store.files(SWEEPS_PREFIX)))
+            if (epoch := parse_number(file.name, SWEEPS_PREFIX)) is not None and epoch < self._first_open_epoch
+        }
+        valid = [key for key, epoch in records.items() if epoch >= owner.first_epoch]
+        with RequestWindow() as window:
+            checked = window.map(lambda key: self._is_due(key, store_time, leader_time), valid)
+            due = next((key for key, is_due in checked if is_due), None)
+        first_kept = records[due] if due else owner.first_epoch
+        return due, [key for key, epoch in records.items() if epoch < first_kept]
 
     def _is_due(self, key: str, store_time: float, leader_time: float) -> bool:
         """Return whether the grace period of a sweep's record has ended by both clocks."""
@@ -206,29 +208,45 @@ class Sweep:
     def _delete(self, files: list[File]) -> set[File]:
         """Delete unused objects, and return the objects that were deleted."""
         deleted = set()
-        for position, file in enumerate(files):
-            if not self._dry_run:
-                if position % DELETIONS_PER_CHECK == 0:
-                    self._require_ownership()
-                if not self._try_remove(file.name):
+        with RequestWindow() as window:
+            outcomes = window.map(lambda file: self._remove(file.name), self._while_owner(files))
+            for file, error in ((file, None) for file in files) if self._dry_run else outcomes:
+                if self._record_outcome(error):
+                    deleted.add(file)
+                    self._result.deleted += 1
+                    self._result.deleted_bytes += file.size
+                    self._on_delete(file)
+                else:
                     self._result.undeletable += 1
-                    continue
-            deleted.add(file)
-            self._result.deleted += 1
-            self._result.deleted_bytes += file.size
-            self._on_delete(file)
         return deleted
 
+    def _while_owner(self, files: list[File]) -> Iterator[File]:
+        """Yield the objects to delete. The window starts each deletion at once, right after its check."""
+        for position, file in enumerate(files):
+            if position % DELETIONS_PER_CHECK == 0:
+                self._require_ownership()
+            yield file
+
     def _try_remove(self, key: str) -> bool:
-        """Delete an object, and return whether that succeeded. Raises StoreError if the whole store is failing."""
+        return self._record_outcome(self._remove(key))
+
+    def _remove(self, key: str) -> StoreError | None:
+        """Delete an object, and return the error if that fails. Thread-safe."""
         try:
             self._store.remove(key)
         except StoreError as error:
+            return error
+        return None
+
+    def _record_outcome(self, error: StoreError | None) -> bool:
+        """Return whether a deletion has succeeded. Raises StoreError if the whole store is failing."""
+        report_progress()
+        if error is not None:
             self._result.error = self._result.error or str(error)
             if not isinstance(error, Refused):
                 self._consecutive_failures += 1
                 if self._consecutive_failures >= MAX_CONSECUTIVE_FAILURES:
-                    raise
+                    raise error
                 self._require_ownership()  # fails during an outage, and notices a veto made during the retries
             return False
         self._consecutive_failures = 0
@@ -245,12 +263,17 @@ class Sweep:
                     writer.write(data)
 
 
-def count_unused(cluster: TierCluster, store: Store) -> tuple[int, int]:
-    """Return the number and total size of the objects that the cluster does not need now. This changes nothing."""
-    count = size = 0
+def count_unused(cluster: TierCluster, store: Store, on_page: Callable[[int], object]) -> tuple[int, int]:
+    """Return the number and total size of the objects that the cluster does not need now. This changes nothing.
+
+    `on_page` is called with the number of objects that have been listed so far.
+    """
+    listed = count = size = 0
     listing = (file for file in store.files(BLOBS_PREFIX) if parse_blob_key(file.name) is not None)
     while page := {file.name: file.size for file in islice(listing, MAX_PAGE_KEYS)}:
         unused = cluster.find_unused(None, list(page))
         count += len(unused)
         size += sum(page[key] for key in unused)
+        listed += len(page)
+        on_page(listed)
     return count, size

@@ -2,68 +2,14 @@
 
 from __future__ import annotations
 
-import threading
-from collections import deque
-from collections.abc import Callable, Sequence
-from typing import IO, TypeVar
+from typing import IO
 
 import google_crc32c
+from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.proto.stores.interface import Missing, Store, Unavailable
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 COPY_BYTES = 1 << 20
-#: The number of blobs that are transferred concurrently, to hide the latency of the store.
-MAX_CONCURRENT_TRANSFERS = 8
-#: How often `map_concurrently` calls its `on_wait` function.
-WAIT_SECONDS = 1.0
-
-
-def map_concurrently(
-    function: Callable[[Item], Result], items: Sequence[Item], on_wait: Callable[[], object] = lambda: None
-) -> list[Result]:
-    """Return the result of `function` for each item. After an error, no more calls start, and it is raised.
-
-    The calls run in daemon threads. Unlike those of a `ThreadPoolExecutor`, they do not keep an interrupted
-    command from exiting while the store hangs. The calling thread calls `on_wait` periodically.
-    """
-    waiting = deque(enumerate(items))
-    results: dict[int, Result] = {}
-    errors: list[BaseException] = []
-    condition = threading.Condition()
-    running = min(MAX_CONCURRENT_TRANSFERS, len(items))
-
-    def work() -> None:
-        nonlocal running
-        try:
-            while True:
-                with condition:
-                    if errors or not waiting:
-                        return
-                    position, item = waiting.popleft()
-                results[position] = function(item)
-        except BaseException as error:  # a panic in the bucket's native client is not an Exception
-            errors.append(error)
-        finally:
-            with condition:
-                running -= 1
-                condition.notify()
-
-    for _ in range(running):
-        threading.Thread(target=work, name="raftstorage-blob-transfer", daemon=True).start()
-    try:
-        while True:
-            with condition:
-                if condition.wait_for(lambda: not running, WAIT_SECONDS):
-                    break
-            on_wait()
-    except BaseException as error:
-        errors.append(error)
-    if errors:
-        raise errors[0]
-    return [results[position] for position in range(len(items))]
 
 
 def find_defect(store: Store, blob: OffloadedBlob) -> str:
@@ -73,6 +19,7 @@ def find_defect(store: Store, blob: OffloadedBlob) -> str:
         for data in store.stream(str(blob.key)):
             size += len(data)
             checksum = google_crc32c.extend(checksum, data)
+            report_progress()
     except Missing:
         return "is missing"
     if size != blob.size:
@@ -89,5 +36,6 @@ def upload(store: Store, blob: OffloadedBlob, file: IO[bytes]) -> None:
     with store.open_writer(str(blob.key), blob.size) as writer:
         while data := file.read(COPY_BYTES):
             writer.write(data)
+            report_progress()
     if defect := find_defect(store, blob):
         raise Unavailable(f"{store.name}/{blob.key} {defect} right after it was written")

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from raftstorage.ops.supervision import report_progress
 from raftstorage.ops.tier.cluster import OffloadedBlob, TierCluster
-from raftstorage.ops.tier.transfer import find_defect, map_concurrently
+from raftstorage.ops.tier.transfer import find_defect
 from raftstorage.proto.stores.interface import Archived, Missing, Store, StoreError
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tier import BLOBS_PREFIX, owner_key
 
 #: The number of blobs that are checked between two reports of progress.
@@ -32,11 +35,15 @@ class Defect(NamedTuple):
 
 @dataclass
 class Verification:
-    """The number of blobs to check, the number and size of those that were checked, and the defects."""
+    """The number of blobs to check, the number and size of those that were checked, and the defects.
+
+    `defect_count` also counts the defects that `defects` omits.
+    """
 
     total_blobs: int
     blobs: int = 0
     bytes: int = 0
+    defect_count: int = 0
     defects: list[Defect] = field(default_factory=list)
 
 
@@ -45,40 +52,56 @@ def verify(
     store: Store,
     *,
     read: bool = False,
+    max_defects: int | None = None,
     on_progress: Callable[[Verification], object] = lambda result: None,
 ) -> Verification:
     """Check that every offloaded blob of every database has an object of the right size. This changes nothing.
 
-    With `read`, every object is downloaded and its checksum compared. Raises StoreError and ClusterError.
+    With `read`, every object is downloaded and its checksum compared. Only the first `max_defects` defects are
+    kept, because a store may have lost millions of objects. Raises StoreError and ClusterError.
     """
 
-    def check(blob: OffloadedBlob) -> str:
-        if read:
-            return _read_object(store, blob)
+    cluster.confirm()
+    databases = cluster.query().databases
+    result = Verification(sum(each.blobs for each in databases))
+    with RequestWindow() as window:
+        for database in databases:
+            if not database.blobs:
+                continue
+            blobs = cluster.list_blobs(database.folder)
+            if read:  # objects are streamed, so the window counts the bytes in transit
+                checked = window.map(partial(_read_object, store), blobs, lambda blob: blob.size)
+            else:
+                checked = _check_sizes(window, store, database.folder, blobs)
+            while batch := list(islice(checked, BATCH_BLOBS)):
+                if defects := [Defect(database.name, blob, reason) for blob, reason in batch if reason]:
+                    # A pack and a sweep may have removed a blob since the cluster listed it.
+                    needed = cluster.find_needed([str(each.blob.key) for each in defects])
+                    defects = [each for each in defects if str(each.blob.key) in needed]
+                    result.defect_count += len(defects)
+                    result.defects += defects[: None if max_defects is None else max_defects - len(result.defects)]
+                result.blobs += len(batch)
+                result.bytes += sum(blob.size for blob, _reason in batch)
+                report_progress()
+                on_progress(result)
+    return result
+
+
+def _check_sizes(
+    window: RequestWindow, store: Store, folder: str, blobs: Iterator[OffloadedBlob]
+) -> Iterator[tuple[OffloadedBlob, str]]:
+    """Pair each blob with the defect in its object's size, or with "". The listing vouches for most objects."""
+
+    def confirm_defect(item: tuple[OffloadedBlob, int | None]) -> str:
+        blob, _listed_size = item
         found = store.stat(str(blob.key))  # a listing can be stale
         if found is None:
             return "is missing"
         return "" if found.size == blob.size else f"has {found.size} bytes instead of {blob.size}"
 
-    cluster.confirm()
-    databases = cluster.query().databases
-    result = Verification(sum(each.blobs for each in databases))
-    for database in databases:
-        if not database.blobs:
-            continue
-        blobs = cluster.list_blobs(database.folder)
-        items = ((blob, None) for blob in blobs) if read else _with_listed_sizes(blobs, store, database.folder)
-        while batch := list(islice(items, BATCH_BLOBS)):
-            suspects = [blob for blob, listed_size in batch if listed_size != blob.size]
-            reasons = zip(suspects, map_concurrently(check, suspects), strict=True)
-            if defects := [Defect(database.name, blob, reason) for blob, reason in reasons if reason]:
-                # A pack and a sweep may have removed a blob since the cluster listed it.
-                needed = cluster.find_needed([str(each.blob.key) for each in defects])
-                result.defects += [each for each in defects if str(each.blob.key) in needed]
-            result.blobs += len(batch)
-            result.bytes += sum(blob.size for blob, _size in batch)
-            on_progress(result)
-    return result
+    listed = _with_listed_sizes(blobs, store, folder)
+    for (blob, _size), reason in window.map_where(lambda item: item[0].size != item[1], confirm_defect, listed):
+        yield blob, reason or ""
 
 
 def _read_object(store: Store, blob: OffloadedBlob) -> str:
@@ -109,4 +132,5 @@ def _with_listed_sizes(
         key = str(blob.key)
         while file is not None and file.name < key:
             file = next(listing, None)
+            report_progress()
         yield blob, file.size if file is not None and file.name == key else None

@@ -53,7 +53,7 @@ class RequestWindow:
     def __init__(self, on_wait: Callable[[], object] = lambda: None) -> None:
         self._on_wait = on_wait
         self._calls: SimpleQueue[_Call[Any, Any] | None] = SimpleQueue()
-        self._unfinished: set[_Call[Any, Any]] = set()
+        self._unfinished: dict[_Call[Any, Any], None] = {}  # ordered, so that simulations are repeatable
         self._workers = 0
         self._is_abandoned = False
 
@@ -140,7 +140,7 @@ class RequestWindow:
         if len(self._unfinished) >= self._workers:
             threading.Thread(target=self._work, name="raftstorage-request", daemon=True).start()
             self._workers += 1
-        self._unfinished.add(call)
+        self._unfinished[call] = None
         self._calls.put(call)
         return call
 
@@ -150,7 +150,7 @@ class RequestWindow:
                 call.result = call.function(call.item)
             except BaseException as error:  # a panic in the bucket's native client is not an Exception
                 call.error = error
-            self._unfinished.discard(call)
+            del self._unfinished[call]
             call.running.release()
             del call  # an idle worker must not keep its last result in memory
 

@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
+from queue import SimpleQueue
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -43,6 +44,7 @@ PATCHED_MODULE_PREFIXES = (
     "raftstorage.ops.retries",
     "raftstorage.ops.sites.",
     "raftstorage.ops.tier.",
+    "raftstorage.proto.stores.window",
 )
 
 
@@ -165,6 +167,7 @@ class Programs:
             threading: _module_with(threading, Thread=thread, **waits),
             _thread: _module_with(_thread, allocate_lock=threads.Lock),
             shared_lock: threads.Lock,
+            SimpleQueue: threads.SimpleQueue,
             ThreadPoolExecutor: threads.InlineExecutor,
             secrets: _module_with(secrets, token_hex=lambda size: os.urandom(size).hex()),
             random: _module_with(random, Random=lambda: random.Random(seeds.random())),

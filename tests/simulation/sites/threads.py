@@ -6,6 +6,7 @@ paused, and never resumes after the process is killed.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import TypeVar
@@ -165,6 +166,20 @@ class Condition:
         self._waiting.wake()
 
     notify = notify_all
+
+
+class SimpleQueue:
+    def __init__(self) -> None:
+        self._items: deque[object] = deque()
+        self._waiting = WaitQueue()
+
+    def put(self, item: object) -> None:
+        self._items.append(item)
+        self._waiting.wake()
+
+    def get(self) -> object:
+        self._waiting.until(self._items.__len__)
+        return self._items.popleft()
 
 
 class InlineExecutor(Executor):

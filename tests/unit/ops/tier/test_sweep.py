@@ -6,6 +6,7 @@ import pytest
 from raftstorage.ops.tier import sweep
 from raftstorage.ops.tier.errors import Fenced
 from raftstorage.ops.tier.ownership import Ownership
+from raftstorage.proto.stores import window
 from raftstorage.proto.stores.interface import Missing, Unavailable
 from raftstorage.proto.tier import sweep_key
 
@@ -36,6 +37,7 @@ def test_a_sweep_stops_when_another_offloader_takes_over(site, tier, store, due_
 
     store.remove = remove_and_take_over
     monkeypatch.setattr(sweep, "DELETIONS_PER_CHECK", 1)
+    monkeypatch.setattr(window, "MAX_WINDOW_REQUESTS", 1)
     with pytest.raises(Fenced, match="during the sweep"):
         due_sweep.run()
     assert len(site.objects()) == 1
