@@ -1,5 +1,6 @@
 #!/bin/sh
 # Makes a generated Plone instance take its database from RAFTSTORAGE_URI, and adds the reservation filter.
+# Each edited file is kept as FILE.orig, and each setting of the old storage that no longer applies is named.
 # Usage: sh use-raftstorage.sh INSTANCE_DIRECTORY
 set -eu
 cd "$1"
@@ -12,27 +13,67 @@ edit() {
     grep -qF "$2" "$1" || { echo "cannot add '$2' to $PWD/$1, which has an unknown layout: add it by hand" >&2; exit 1; }
 }
 
-edit etc/zope.conf "$storage" '/<zodb_db main>/,/<\/zodb_db>/{
-/<blobstorage>/,/<\/blobstorage>/d
-/<filestorage>/,/<\/filestorage>/d
-/<zeoclient>/,/<\/zeoclient>/d
-/<clientstorage>/,/<\/clientstorage>/d
-/<relstorage>/,/<\/relstorage>/d
-/<zodb_db main>/a\
-%define BLOBCACHE '"$PWD"'/var/blobcache\
-'"$storage"'
-}'
+# Replaces the storage's section in <zodb_db main>. A wrapper, such as <zlibstorage>, stays around the new storage.
+edited=$(STORAGE=$storage awk '
+function report(text) { print text > "/dev/stderr" }
+function fail(text) { report("cannot edit " ENVIRON["PWD"] "/etc/zope.conf: " text); failed = 1 }
+function keep_in_uri(parameter) {
+    fail("the setting " key " would be lost. Remove it, and add ?" parameter " to RAFTSTORAGE_URI")
+}
+function drop_setting() {
+    is_off = tolower($2) ~ /^(false|no|off)$/
+    if (key == "read-only" && !is_off) keep_in_uri("read_only=true")
+    else if (key == "pack-gc" && tolower($2) !~ /^(true|yes|on)$/) keep_in_uri("pack_gc=false")
+    else if (key != "" && key !~ /^(#|<\/)/) dropped = dropped " " key  # a value may be a password
+}
+function add_storage() { storages++; for (level = 1; level <= depth; level++) is_wrapper[level] = 1 }
 
-if sed -n '/<zodb_db main>/,/<\/zodb_db>/p' etc/zope.conf | grep -v zodb_db | grep '^[[:space:]]*<' >&2; then
-    echo "the section above remains in $PWD/etc/zope.conf: remove it, or move the %include line into it if it is a wrapper" >&2
-    exit 1
+{ key = tolower($1); name = key; gsub(/[<>\/]/, "", name) }
+!in_main { in_main = /^[ \t]*<zodb_db main>/; print; next }
+key ~ /^<\/zodb_db/ { in_main = 0 }
+old_storage { drop_setting(); if (key ~ /^<\// && name == old_storage) old_storage = ""; next }
+key ~ /^</ && name ~ /^(filestorage|zeoclient|clientstorage|relstorage)$/ {
+    old_storage = name; add_storage()
+    print "%define BLOBCACHE " ENVIRON["PWD"] "/var/blobcache\n" ENVIRON["STORAGE"]
+    next
+}
+key ~ /^</ && name == "blobstorage" { blob_depth = key ~ /^<\// ? 0 : depth + 1; next }
+key ~ /^<\// && depth {
+    if (!is_wrapper[depth--]) fail("<" name "> is an unknown storage. Remove it, or put `" ENVIRON["STORAGE"] "` into it if it is a wrapper")
+}
+key ~ /^<[^\/]/ { is_wrapper[++depth] = 0 }
+key !~ /^[<%]/ && blob_depth == depth + 1 { drop_setting(); next }
+key == "%include" && index($0, ENVIRON["STORAGE"]) { add_storage() }
+{ print }
+END {
+    if (storages != 1) fail("<zodb_db main> has an unknown layout. Its only storage must be `" ENVIRON["STORAGE"] "`: add it by hand")
+    if (failed) exit 1
+    if (dropped) report("these settings of the old storage no longer apply, and RAFTSTORAGE_URI takes their equivalents:" dropped)
+}' etc/zope.conf)
+if [ "$edited" != "$(cat etc/zope.conf)" ]; then
+    cp -p etc/zope.conf etc/zope.conf.orig
+    printf '%s\n' "$edited" >etc/zope.conf
 fi
 
 edit etc/zope.ini "$filter" "s/^\( *\)zope\$/\1$filter\\
 &/"
 
-# The official images use zope.conf only if none of these variables is set.
+# The official images use zope.conf only if none of the storages' addresses is set.
 if [ -f docker-entrypoint.sh ]; then
     edit docker-entrypoint.sh RAFTSTORAGE_URI '1a\
-if [[ -v RAFTSTORAGE_URI ]]; then unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN; fi'
+if [[ -v RAFTSTORAGE_URI ]]; then\
+  for name in ${!ZEO_@} ${!RELSTORAGE_@} ${!ZODB_PGJSONB_@}; do\
+    case "$name=${!name,,}" in\
+      *_READ_ONLY=true | *_READ_ONLY=yes | *_READ_ONLY=on) parameter=read_only=true ;;\
+      *_PACK_GC=false | *_PACK_GC=no | *_PACK_GC=off) parameter=pack_gc=false ;;\
+      *) echo "$name is ignored, because RAFTSTORAGE_URI is set" >&2; continue ;;\
+    esac\
+    case $RAFTSTORAGE_URI in\
+      "" | *[?\\&]"${parameter%=*}"=*) ;;\
+      *\\?*) RAFTSTORAGE_URI+="&$parameter" ;;\
+      *) RAFTSTORAGE_URI+="?$parameter" ;;\
+    esac\
+  done\
+  unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN\
+fi'
 fi

@@ -13,6 +13,7 @@ from Zope2.Startup.options import ZopeWSGIOptions
 
 ROOT = Path(__file__).parents[3]
 FILTER = "egg:raftstorage#reservations"
+INCLUDE = "%include package:raftstorage.client:zope.conf"
 FILESTORAGE = "<filestorage>\n path Data.fs\n</filestorage>"
 STORAGES = {
     "filestorage": FILESTORAGE,
@@ -66,10 +67,73 @@ def test_the_script_fails_on_an_unknown_layout(tmp_path: Path, layout: dict[str,
     assert (done.returncode, "add it by hand" in done.stderr) == (1, True)
 
 
-def test_the_script_fails_if_a_wrapper_remains(tmp_path: Path) -> None:
-    generate(tmp_path, f"<zlibstorage>\n{FILESTORAGE}\n</zlibstorage>")
+@pytest.mark.parametrize(
+    "storage",
+    [
+        f"<zlibstorage>\n{STORAGES['zeo']}\n</zlibstorage>",
+        f"<blobstorage>\n blob-dir blobs\n<zlibstorage>\n{FILESTORAGE}\n</zlibstorage>\n</blobstorage>",
+        f"%define BLOBCACHE cache\n<zlibstorage>\n{INCLUDE}\n</zlibstorage>",
+    ],
+    ids=["outermost", "inside blobstorage", "edited by hand"],
+)
+def test_a_wrapper_stays_around_the_new_storage(tmp_path: Path, storage: str) -> None:
+    generate(tmp_path, f"%import zc.zlibstorage\n{storage}")
+    assert [run_script(tmp_path).returncode for _ in range(2)] == [0, 0]
+    assert load_databases(tmp_path)[0].storage.config.base.addresses == ("a:1", "b:2/shop")
+    assert FILTER in (tmp_path / "etc/zope.ini").read_text()
+
+
+@pytest.mark.parametrize(
+    ("storage", "advice"),
+    [
+        ("<zeoclient>\n server zeo:8100\n Read-Only ON\n</zeoclient>", "?read_only=true"),
+        ("<relstorage>\n read-only $(READ_ONLY)\n</relstorage>", "?read_only=true"),
+        ("<blobstorage>\n<filestorage>\n pack-gc false\n</filestorage>\n</blobstorage>", "?pack_gc=false"),
+        ("<pgjsonb>\n dsn x\n</pgjsonb>", "<pgjsonb> is an unknown storage"),
+        (f"{INCLUDE}\n<zlibstorage>\n</zlibstorage>", "<zlibstorage> is an unknown storage"),
+        (f"<demostorage>\n{FILESTORAGE}\n{STORAGES['zeo']}\n</demostorage>", "add it by hand"),
+    ],
+)
+def test_the_script_changes_nothing_if_it_would_lose_a_protection(
+    tmp_path: Path, storage: str, advice: str
+) -> None:
+    generate(tmp_path, storage)
+    before = {path: path.read_text() for path in tmp_path.glob("etc/*")}
     done = run_script(tmp_path)
-    assert (done.returncode, "<zlibstorage>" in done.stderr) == (1, True)
+    assert (done.returncode, advice in done.stderr) == (1, True)
+    assert {path: path.read_text() for path in tmp_path.glob("etc/*")} == before
+
+
+def test_the_script_names_every_setting_that_it_drops(tmp_path: Path) -> None:
+    section = "<relstorage>\n # a comment\n read-only false\n<postgresql>\n dsn password=secret\n</postgresql>"
+    generate(tmp_path, f"<blobstorage>\n blob-dir blobs\n{section}\n</relstorage>\n</blobstorage>")
+    before = (tmp_path / "etc/zope.conf").read_text()
+    assert run_script(tmp_path).stderr.endswith(": blob-dir read-only <postgresql> dsn\n")
+    assert run_script(tmp_path).stderr == ""
+    assert (tmp_path / "etc/zope.conf.orig").read_text() == before
+
+
+@pytest.mark.parametrize(
+    ("variables", "given", "expected"),
+    [
+        ({"ZEO_READ_ONLY": "True"}, "", "?read_only=true"),
+        ({"RELSTORAGE_READ_ONLY": "on"}, "?name=a", "?name=a&read_only=true"),
+        ({"RELSTORAGE_PACK_GC": "false", "ZEO_READ_ONLY": "yes"}, "", "?read_only=true&pack_gc=false"),
+        ({"ZEO_READ_ONLY": "true"}, "?name=a&read_only=false", "?name=a&read_only=false"),
+        ({"ZEO_READ_ONLY": "false"}, "", ""),
+    ],
+)
+def test_the_official_image_keeps_its_protections(
+    tmp_path: Path, variables: dict[str, str], given: str, expected: str
+) -> None:
+    generate(tmp_path, STORAGES["blobstorage"])
+    entry_point = tmp_path / "docker-entrypoint.sh"  # a mock that prints the URI that Plone would get
+    entry_point.write_text("#!/bin/bash\nset -e\nprintenv | grep -o 'raftstorage://.*'\n")
+    assert run_script(tmp_path).returncode == 0
+    environment = {"RAFTSTORAGE_URI": f"raftstorage://a:1{given}", "ZEO_STORAGE": "2", **variables}
+    done = subprocess.run(["bash", entry_point], env=environment, capture_output=True, text=True, check=True)
+    assert done.stdout == f"raftstorage://a:1{expected}\n"
+    assert "ZEO_STORAGE is ignored" in done.stderr
 
 
 @pytest.mark.parametrize(("ours", "expected"), [({}, "zeo dsn\n"), ({"RAFTSTORAGE_URI": "a:1"}, "\n")])
