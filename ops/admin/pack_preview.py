@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
+from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from raftstorage.client import ClientStorage
@@ -18,7 +20,8 @@ from raftstorage.ops.admin.pack import require_past
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.inspection.pickle_reader import summarize
-from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.oid_map import OidMap
+from raftstorage.ops.output.progress import track_bytes, track_items
 from raftstorage.proto.records import references, unwrap
 from raftstorage.proto.tids import Z64, format_tid_time, next_tid
 from raftstorage.proto.util.text import format_count, format_size
@@ -102,61 +105,84 @@ def preview_pack(
         preview.lagging = [each.name for each in list_subscriptions(cluster) if each.tid < tid]
         if preview.collect:
             try:
-                garbage = _find_garbage(storage, tid, last, live)
+                _remove_needed(storage, tid, last, live)
             except ValueError as error:
                 preview.problem = f"garbage would not be collected: {error}"
             else:
-                preview.removed_objects = len(garbage)
-                preview.removed_records += len(garbage)
-                preview.removed_bytes += sum(live[oid] for oid in garbage)
-                classes = Counter(summarize(data).class_name for _, data in _load_all(storage, garbage, tid))
-                preview.garbage_classes = dict(classes.most_common())
+                _count_garbage(storage, tid, live, preview)
         return preview
 
 
 def _count_old_revisions(
     transactions: Iterable[Any], preview: PackPreview, on_bytes: Callable[[int], object]
-) -> dict[bytes, int]:
+) -> OidMap:
     """Add replaced revisions and deletions to `preview`. Return the size of each revision that remains."""
-    live: dict[bytes, int] = {}
+    live = OidMap()
     for transaction in transactions:
+        total = 0
         for record in transaction:
-            if record.oid in live:
+            oid = int.from_bytes(record.oid)
+            if (replaced := live.get(oid)) is not None:
                 preview.removed_records += 1
-                preview.removed_bytes += live.pop(record.oid)
+                preview.removed_bytes += replaced
             if record.data is None:
                 preview.removed_records += 1
+                live.pop(oid)
             else:
-                live[record.oid] = len(record.data) + (0 if record.blob is None else record.blob.size)
-                on_bytes(live[record.oid])
+                live[oid] = size = len(record.data) + (0 if record.blob is None else record.blob.size)
+                total += size
+        on_bytes(total)
     return live
 
 
-def _find_garbage(storage: ClientStorage, tid: bytes, last: bytes, live: dict[bytes, int]) -> list[bytes]:
-    """Apply the rule of the leader's garbage collector. Raises ValueError where the leader would give up.
+def _remove_needed(storage: ClientStorage, tid: bytes, last: bytes, live: OidMap) -> None:
+    """Leave only the garbage in `live`, by the leader's rule. Raises ValueError where the leader would give up.
 
     An object is garbage if it is unchanged since `tid`, and neither the root at `tid` nor a later revision of any
     object leads to it.
     """
-    if Z64 not in live:
+    if 0 not in live:
         raise ValueError("there was no root object at the pack time")
-    level, changed = {Z64}, set()
-    for transaction in storage.iterator(next_tid(tid), last):
-        for record in transaction:
-            changed.add(record.oid)
-            if record.data is not None:
-                level.update(_read_references(record.oid, record.data))
-    unmarked = set(live)
-    while level := level & unmarked:
-        unmarked -= level
-        records = _load_all(storage, sorted(level), tid)
-        level = {each for oid, data in records for each in _read_references(oid, data)}
-    return sorted(unmarked - changed)
+    unread, changed = array("Q"), OidMap("B")
+
+    def mark(oids: Iterable[bytes]) -> None:
+        unread.extend(oid for oid in map(int.from_bytes, oids) if live.pop(oid) is not None)
+
+    with track_bytes("finding garbage", storage.getSize()) as advance:
+        mark([Z64])
+        for transaction in storage.iterator(next_tid(tid), last):
+            for record in transaction:
+                changed[int.from_bytes(record.oid)] = True
+                if record.data is not None:
+                    mark(_read_references(record.oid, record.data))
+                    advance(len(record.data))
+        while batch := sorted(unread[-PREFETCH_BATCH_SIZE:]):
+            del unread[-PREFETCH_BATCH_SIZE:]
+            total = 0
+            for oid, data in _load_all(storage, batch, tid):
+                mark(_read_references(oid, data))
+                total += len(data)
+            advance(total)
+    for number, _ in changed.entries():
+        live.pop(number)
 
 
-def _load_all(storage: ClientStorage, oids: list[bytes], tid: bytes) -> Iterator[tuple[bytes, bytes]]:
-    for start in range(0, len(oids), PREFETCH_BATCH_SIZE):
-        batch = oids[start : start + PREFETCH_BATCH_SIZE]
+def _count_garbage(storage: ClientStorage, tid: bytes, garbage: OidMap, preview: PackPreview) -> None:
+    for _, size in garbage.entries():
+        preview.removed_objects += 1
+        preview.removed_records += 1
+        preview.removed_bytes += size
+    classes: Counter[str] = Counter()
+    with track_items("reading garbage", "objects", preview.removed_objects) as advance:
+        for _, data in _load_all(storage, (oid for oid, _ in garbage.entries()), tid):
+            classes[summarize(data).class_name] += 1
+            advance()
+    preview.garbage_classes = dict(classes.most_common())
+
+
+def _load_all(storage: ClientStorage, oids: Iterable[int], tid: bytes) -> Iterator[tuple[bytes, bytes]]:
+    remaining = (oid.to_bytes(8) for oid in oids)
+    while batch := list(islice(remaining, PREFETCH_BATCH_SIZE)):
         storage.prefetch(batch, next_tid(tid))
         for oid in batch:
             if found := storage.loadBefore(oid, next_tid(tid)):
