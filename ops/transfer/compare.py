@@ -12,10 +12,11 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
-from BTrees.QQBTree import QQBTree
 from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
 from raftstorage.ops.inspection.pickle_reader import summarize
+from raftstorage.ops.oid_map import OidMap
 
+from .datafs_reader import Progress, ignore_progress
 from .endpoints import METADATA_FIELDS, Endpoint, last_records, transaction_metadata
 
 _BLOCK_BYTES = 1 << 20
@@ -30,34 +31,44 @@ class _Evidence:
     """Evidence, by oid, that objects with missing revisions were not garbage.
 
     Attributes:
-        needed: A record from before the pack time refers to the object.
-        needed_later: A record from after the pack time refers to the object.
-        older: An older revision of the object is present.
+        needed: The oid of a record from before the pack time that refers to the object.
+        needed_later: The oid of a record from after the pack time that refers to the object.
+        older: The tid of an older revision of the object that is present.
         newer: Objects that have newer revisions. For these, `needed_later` and `older` prove nothing, because
             FileStorage reuses the oids of garbage for new objects, and an undo can bring garbage back.
         unreadable: Some record is unreadable, and could refer to any object.
     """
 
-    needed: dict[int, str] = field(default_factory=dict)
-    needed_later: dict[int, str] = field(default_factory=dict)
-    older: dict[int, str] = field(default_factory=dict)
-    newer: set[int] = field(default_factory=set)
+    needed: OidMap = field(default_factory=OidMap)
+    needed_later: OidMap = field(default_factory=OidMap)
+    older: OidMap = field(default_factory=OidMap)
+    newer: OidMap = field(default_factory=lambda: OidMap("B"))
     unreadable: bool = False
+
+    def find_reason(self, oid: int) -> str:
+        """Return why a pack cannot have removed the object, or "" if it can."""
+        referrer, older = self.needed.get(oid), None
+        if referrer is None and oid not in self.newer:
+            referrer, older = self.needed_later.get(oid), self.older.get(oid)
+        if referrer is not None:
+            return f"object {referrer:016x} refers to it"
+        return "" if older is None else f"the older revision {older:016x} is present"
 
 
 class MissingRecords:
     """Collects the records that `side` is missing, and finally checks that a pack explains them.
 
-    `other_name` is the name of the database that has the records. Uses about 16 bytes of memory for each object
+    `other_name` is the name of the database that has the records. Uses about 10 bytes of memory for each object
     whose latest revision is missing. The methods raise DatabasesDiffer if no pack can have removed a record.
     """
 
-    def __init__(self, side: Side, other_name: str) -> None:
+    def __init__(self, side: Side, other_name: str, progress: Progress) -> None:
+        self._progress = progress
         self._endpoint = side.endpoint
         self._is_partial = side.partial
         self._other_name = other_name
         self._packed = self._assumed_packed = side.packed
-        self._newest = QQBTree()  # maps oid to 2 * tid, plus 1 unless the record is a deletion
+        self._newest = OidMap()  # maps oid to 2 * tid, plus 1 unless the record is a deletion
 
     def add_transaction(self, transaction: Any) -> None:
         """Add a missing transaction, which may have no records."""
@@ -80,13 +91,14 @@ class MissingRecords:
 
     def _add_record(self, tid: bytes, record: Any, text: str) -> None:
         self._require_packed(tid, text)
+        self._progress(len(record.data or b""))
         has_data = record.data is not None
         self._newest[int.from_bytes(record.oid)] = 2 * int.from_bytes(tid) + has_data
 
     def _require_packed(self, tid: bytes, text: str) -> None:
         """Raise DatabasesDiffer with `text` if the endpoint was not packed up to `tid`."""
         if not self._packed or tid > self._packed:
-            self._packed = self._endpoint.packed_tid()
+            self._packed = self._endpoint.packed_tid(self._progress)
         if tid > self._packed:
             raise DatabasesDiffer(text)
 
@@ -97,7 +109,7 @@ class MissingRecords:
         longer count as missing.
         """
         if self._newest and tid <= self._packed:
-            self._newest.pop(int.from_bytes(oid), None)
+            self._newest.pop(int.from_bytes(oid))
 
     def check(self, upcoming: Callable[[], Iterable[Any]]) -> int:
         """Raise DatabasesDiffer if a missing record was not garbage, or the `upcoming` transactions need it.
@@ -108,7 +120,7 @@ class MissingRecords:
         if not self._newest:
             return 0
         evidence, last = _Evidence(), self._endpoint.last_tid()
-        for transaction in chain(self._endpoint.transactions(), upcoming()):
+        for transaction in chain(self._endpoint.scan(self._progress), upcoming()):
             tid = int.from_bytes(transaction.tid)
             # An upcoming transaction that can be undone needs the revisions that it replaces.
             packed = transaction.tid <= self._packed and (
@@ -116,40 +128,35 @@ class MissingRecords:
             )
             for record in last_records(transaction).values():
                 self._collect_evidence(int.from_bytes(record.oid), tid, record.data, evidence, packed)
-        if self._newest.get(0, 0) % 2:
-            evidence.needed[0] = "it is the root"
-        later = {oid: reason for oid, reason in evidence.needed_later.items() if oid not in evidence.newer}
-        older = {oid: reason for oid, reason in evidence.older.items() if oid not in evidence.newer}
-        for oid, reason in (older | later | evidence.needed).items():
-            if oid in self._newest:
-                tid_text = (self._newest[oid] // 2).to_bytes(8).hex()
+        for oid, missing in self._newest.entries():
+            if reason := "it is the root" if oid == 0 and missing % 2 else evidence.find_reason(oid):
                 raise DatabasesDiffer(
-                    f"{self._other_name} has object {oid.to_bytes(8).hex()} of transaction {tid_text}, but "
+                    f"{self._other_name} has object {oid:016x} of transaction {missing // 2:016x}, but "
                     f"{self._endpoint.name} does not, and a pack cannot have removed it: {reason}"
                 )
-        return sum(tid % 2 for tid in self._newest.values()) if evidence.unreadable else 0
+        return sum(missing % 2 for _, missing in self._newest.entries()) if evidence.unreadable else 0
 
     def has_collected_objects(self) -> bool:
         """Return whether the endpoint lacks whole objects that the other database has. Call `check` first."""
-        return any(each % 2 for each in self._newest.values())
+        return any(missing % 2 for _, missing in self._newest.entries())
 
     def _collect_evidence(self, oid: int, tid: int, data: bytes | None, evidence: _Evidence, packed: bool) -> None:
         """Collect evidence from one record that the endpoint has. `packed` says whether it predates the pack."""
         missing = self._newest.get(oid)
         if missing is not None:
             if tid < missing // 2:
-                evidence.older[oid] = f"the older revision {tid.to_bytes(8).hex()} is present"
+                evidence.older[oid] = tid
             elif packed:
-                del self._newest[oid]
+                self._newest.pop(oid)
             else:
-                evidence.newer.add(oid)
+                evidence.newer[oid] = True
         needed = evidence.needed if packed else evidence.needed_later
         referred = references(data) if data else []
         evidence.unreadable |= referred is None
         for each in referred or ():
             target = int.from_bytes(each)
-            if self._newest.get(target, 0) % 2:
-                needed.setdefault(target, f"object {oid.to_bytes(8).hex()} refers to it")
+            if (self._newest.get(target) or 0) % 2 and target not in needed:
+                needed[target] = oid
 
 
 def references(data: bytes) -> list[bytes] | None:
@@ -199,28 +206,27 @@ class Side:
     on_collected: Callable[[], object] = tuple
 
 
-def compare(
-    left: Side, right: Side, progress: Callable[[int], object] | None = None, *, with_blobs: bool = True
-) -> Counts:
+def compare(left: Side, right: Side, progress: Progress | None = None, *, with_blobs: bool = True) -> Counts:
     """Compare both sides completely, and raise DatabasesDiffer at the first difference.
 
     Records that a pack may have removed do not count as differences. Blobs are compared if both sides support
-    them and `with_blobs` is set. `progress` is called with the number of bytes in each transaction.
+    them and `with_blobs` is set. `progress` is called with the number of bytes in each transaction that is read.
     """
-    return _Comparison(left, right, with_blobs).run(progress or (lambda count: None))
+    return _Comparison(left, right, with_blobs, progress or ignore_progress).run()
 
 
 class _Comparison:
-    def __init__(self, left: Side, right: Side, with_blobs: bool) -> None:
+    def __init__(self, left: Side, right: Side, with_blobs: bool, progress: Progress) -> None:
+        self._progress = progress
         self._with_blobs = with_blobs
         self._left = left
         self._right = right
         self._counts = Counts()
-        self._missing_left = MissingRecords(left, right.endpoint.name)
-        self._missing_right = MissingRecords(right, left.endpoint.name)
+        self._missing_left = MissingRecords(left, right.endpoint.name, progress)
+        self._missing_right = MissingRecords(right, left.endpoint.name, progress)
         self._metadata = left.endpoint.keeps_history and right.endpoint.keeps_history
 
-    def run(self, progress: Callable[[int], object]) -> Counts:
+    def run(self) -> Counts:
         left, right, counts = self._left, self._right, self._counts
         one: Any = next(left.transactions, None)
         other: Any = next(right.transactions, None)
@@ -234,7 +240,7 @@ class _Comparison:
             else:
                 before = counts.bytes
                 self._compare_transactions(one, other)
-                progress(counts.bytes - before)
+                self._progress(counts.bytes - before)
                 one, other = next(left.transactions, None), next(right.transactions, None)
         for side, missing in ((left, self._missing_left), (right, self._missing_right)):
             counts.unexplained += missing.check(side.upcoming)

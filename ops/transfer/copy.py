@@ -6,24 +6,24 @@ only the new transactions.
 
 from __future__ import annotations
 
-import re
+import os
+import shlex
+from array import array
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy as shallow_copy
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from BTrees.QQBTree import QQBTree
 from raftstorage.client.storage.blob_staging import may_have_blob
-from raftstorage.client.storage.multidb import LIST_REFERENCE_OPCODES
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
-from raftstorage.ops.inspection.pickle_reader import summarize
+from raftstorage.ops.oid_map import OidMap
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import Ancestry, Position, compare_epochs
-from raftstorage.proto.records import is_wrapped, unwrap
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
@@ -37,28 +37,29 @@ from .endpoints import (
     FileEndpoint,
     Target,
     TransactionProxy,
-    has_long_metadata,
     last_records,
     truncate_metadata,
 )
-from .receipt import Receipt, RevisionId
+from .findings import Findings
+from .receipt import Receipt
 from .resume import ResumeCheck
-
-#: The pickled string "m" or "n", with which every strong reference to another database starts.
-_FOREIGN_REFERENCE_TAG = re.compile(rb"\x01(?:(?<=[UC\x8c]\x01)|(?<=[XTB]\x01)\0\0\0)[mn]")
 
 
 class CurrentRevisions:
-    """Maps each oid to the tid of its latest revision. Uses about 16 bytes of memory per object."""
+    """Maps each oid to the tid of its latest revision. Uses about 7 bytes per object, and 8 per transaction."""
 
-    def __init__(self, transactions: Iterable[Any], progress: Callable[[Any], object]) -> None:
+    def __init__(self, transactions: Iterable[Any]) -> None:
         """Scan `transactions` once. A record counts as current if it is current as of the last transaction."""
-        self._tids = QQBTree()
-        for transaction in transactions:
-            tid = int.from_bytes(transaction.tid)
+        self._tids = array("Q")
+        self._indexes = OidMap("I")  # into `_tids`
+        for index, transaction in enumerate(transactions):
+            self._tids.append(int.from_bytes(transaction.tid))
             for record in transaction:
-                self._tids[int.from_bytes(record.oid)] = tid
-            progress(transaction)
+                self._indexes[int.from_bytes(record.oid)] = index
+
+    def is_current(self, oid: bytes, tid: bytes) -> bool:
+        index = self._indexes.get(int.from_bytes(oid))
+        return index is not None and self._tids[index] == int.from_bytes(tid)
 
     def filter(self, transactions: Iterable[Any], *, deletions: bool = False) -> Iterator[Any]:
         """Yield the transactions with only their current records, skipping transactions that have none.
@@ -66,25 +67,24 @@ class CurrentRevisions:
         Records that delete an object are included only if `deletions` is set.
         """
         for transaction in transactions:
-            only = _CurrentOnlyTransaction(transaction, self._tids, deletions)
+            only = _CurrentOnlyTransaction(transaction, self, deletions)
             if any(True for _ in only):
                 yield only
 
 
 class _CurrentOnlyTransaction(TransactionProxy):
-    def __init__(self, transaction: Any, tids: Any, deletions: bool) -> None:
+    def __init__(self, transaction: Any, current: CurrentRevisions, deletions: bool) -> None:
         # Mark the transaction as packed, so that it cannot be undone. Without the earlier revisions, an undo would
         # delete its objects.
         super().__init__(transaction, status="p")
-        self._tids = tids
+        self._current = current
         self._deletions = deletions
 
     def __iter__(self) -> Iterator[Any]:
-        tid = int.from_bytes(self._transaction.tid)
         for record in last_records(self._transaction).values():
             if record.data is None and not self._deletions:
                 continue
-            if self._tids.get(int.from_bytes(record.oid)) == tid:
+            if self._current.is_current(record.oid, self._transaction.tid):
                 record = shallow_copy(record)
                 record.data_txn = None  # the revision that it points back to is not copied
                 yield record
@@ -104,14 +104,16 @@ class CopyResult:
     compared: Counts = field(default_factory=Counts)
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    #: The names of the other databases that the copied records refer to.
-    referenced_databases: set[str] = field(default_factory=set)
-    #: The revisions, of this run or an earlier one, that were copied without their blobs.
-    missing_blobs: list[RevisionId] = field(default_factory=list)
+    #: The findings of this run and of earlier runs.
+    findings: Findings = field(default_factory=Findings)
     #: See `Receipt`.
     lacks_garbage: bool = False
     #: The ranges of the source file that this run or an earlier one has skipped.
     corruptions: list[Corruption] = field(default_factory=list)
+
+    @property
+    def referenced_databases(self) -> set[str]:
+        return self.findings.referenced_databases
 
 
 def copy(
@@ -172,7 +174,7 @@ def copy(
         check = ResumeCheck(source, target, outcome.resumed_after, position, current_only=current_only)
         check.run(same_database=same_database, since=since)
         outcome.notes += check.notes
-        outcome.missing_blobs += check.missing_blobs
+        outcome.findings = check.findings
         outcome.lacks_garbage = check.lacks_garbage
         if since == Z64 and not current_only and _is_missing_beginning(source, target, outcome.resumed_after):
             raise CommandError(
@@ -180,7 +182,7 @@ def copy(
                 "--since or --current: use the same option again, or export to a new file. Nothing was written",
                 2,
             )
-        _report_earlier_problems(source, target, check, since, outcome, verify=bool(verify))
+        _report_earlier_problems(source, check, since, outcome, verify=bool(verify))
     start = max(next_tid(outcome.resumed_after), since)
     with _value_errors_as_failures():
         if source.keeps_garbage() and not target.store_mark():
@@ -203,7 +205,11 @@ def copy(
             outcome.lacks_garbage, verify = True, verify is not False
         if verify is not False and (verify or start <= outcome.last):
             _verify(source, target, since if verify else start, outcome, current_only)
+    outcome.problems += outcome.findings.describe_missing_blobs()
     _report_corruptions(source, outcome)
+    if target is cluster:
+        outcome.notes += outcome.findings.describe_wrappers()
+    outcome.notes += filter(None, map(_describe_foreign_owner, target.list_local_paths()))
     if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue
         outcome.notes.append(
             f"clients before 0.3.0 cannot see the keep-garbage mark of {target.name}, and their packs may delete "
@@ -219,24 +225,20 @@ def copy(
 
 
 def _report_earlier_problems(
-    source: Endpoint, target: Endpoint, check: ResumeCheck, since: bytes, outcome: CopyResult, *, verify: bool
+    source: Endpoint, check: ResumeCheck, since: bytes, outcome: CopyResult, *, verify: bool
 ) -> None:
-    """Report again what earlier runs could not copy, because the target still lacks it.
-
-    A receipt lists these problems. A Data.fs without a receipt is read again. Another source is read again only
-    for `verify`, because the last run of a migration must be short.
-    """
-    outcome.problems += [_describe_missing_blob(*each) for each in check.missing_blobs]
+    """Report again the texts that earlier runs have truncated, and the ranges of a Data.fs that they skipped."""
+    for tid in outcome.findings.truncated_tids:
+        for transaction in source.transactions(tid, tid):  # unless a pack has removed it
+            truncate_metadata(transaction, outcome.problems)
     outcome.corruptions += check.corruptions or ()
-    if verify or (isinstance(source, FileEndpoint) and check.corruptions is None):
-        for transaction in source.transactions(since, outcome.resumed_after):  # this also finds corrupt ranges
-            tid = transaction.tid
-            if has_long_metadata(transaction) and next(target.transactions(tid, tid), None) is not None:
-                truncate_metadata(transaction, outcome.problems)
-    if isinstance(source, FileEndpoint) and outcome.resumed_after == outcome.last:
+    if not isinstance(source, FileEndpoint):
+        return
+    if verify or check.corruptions is None:
+        with track_bytes("checking the records", source.size()) as advance:
+            deque(source.scan(advance, since, outcome.resumed_after), maxlen=0)  # reading finds corrupt ranges
+    if outcome.resumed_after == outcome.last:
         next(source.transactions(next_tid(outcome.last)), None)  # finds a corrupt range at the end of the file
-    if not (verify or check.has_checked_blobs):
-        outcome.notes.append("the problems of earlier runs, if any, were not checked again. Use --verify for that")
 
 
 def _report_corruptions(source: Endpoint, outcome: CopyResult) -> None:
@@ -248,19 +250,30 @@ def _report_corruptions(source: Endpoint, outcome: CopyResult) -> None:
     outcome.notes += [str(each) for each in found if each.harmless]
 
 
-def _describe_missing_blob(oid: bytes, tid: bytes) -> str:
-    name = f"object {oid.hex()} of transaction {tid.hex()}"
-    return f"{name} is a blob whose file is missing; only its record was copied"
+def _describe_foreign_owner(path: Path) -> str:
+    """Return a warning if a target's file or directory, or else its parent, belongs to another account."""
+    found = [each.stat() for each in (path, path.absolute().parent) if each.exists()]
+    owner = next((each for each in found if each.st_uid not in (0, os.geteuid())), None)
+    if owner is None:
+        return ""
+    # The pattern covers the index and the lock of a Data.fs, which is named *.part while it is new.
+    files = shlex.quote(str(path)) if path.is_dir() else shlex.quote(str(path).removesuffix(".part")) + "*"
+    return (
+        f"the files that this export has created belong to user {os.geteuid()}, so the owner of their location "
+        f"may be unable to write to them. Before you start the old storage, run as root: "
+        f"chown -R {owner.st_uid}:{owner.st_gid} {files}"
+    )
 
 
 def _save_receipt(other: Endpoint, before: Position, after: Position, outcome: CopyResult) -> None:
-    """Save the receipt if `other` is a Data.fs. The positions are the cluster's, before and after the copy."""
+    """Save the receipt if `other` has one. The positions are the cluster's, before and after the copy."""
     was_rolled_back = before.epochs and compare_epochs(before, after) is not Ancestry.ANCESTOR
     if other.receipt_file is not None and not was_rolled_back:
-        last, end = other.last_tid(), other.end_offset()
+        # Another storage may have got new transactions during the copy.
+        last, end = other.last_tid() if other.receipt_file.is_data_file else after.last_tid, other.end_offset()
         corruptions = [each for each in outcome.corruptions if each.offset < end]  # the next run reads the rest
-        position = after.at(last, after.pack_steps)
-        receipt = Receipt(position, outcome.missing_blobs, outcome.lacks_garbage, corruptions)
+        findings = None if outcome.findings.unlisted_blobs else outcome.findings
+        receipt = Receipt(after.at(last, after.pack_steps), findings, outcome.lacks_garbage, corruptions)
         other.receipt_file.save(receipt, end)
 
 
@@ -288,31 +301,20 @@ def _copy_transactions(
     checked = _CheckedTransactions(source, transactions, outcome)
     with track_bytes("copying", source.size() if is_target_empty else None) as advance:
         target.store_transactions(checked, source, lambda: advance(checked.mark_copied()))
-    if checked.unknown:
-        outcome.notes.append(
-            f"no blobs were copied, but {format_count(checked.unknown, 'compressed or encrypted record')} could "
-            "not be checked for blobs. If the database has blobs, use --blob-dir"
-        )
 
 
 def _scan_current_revisions(endpoint: Endpoint, last: bytes) -> CurrentRevisions:
     with track_bytes("finding current revisions", endpoint.size()) as advance:
-        return CurrentRevisions(
-            endpoint.transactions(Z64, last), lambda each: advance(sum(len(r.data or b"") for r in each))
-        )
+        return CurrentRevisions(endpoint.scan(advance, Z64, last))
 
 
 class _CheckedTransactions:
-    """Wraps a transaction iterator to count the transactions and check that their tids increase.
-
-    `unknown` counts the records that may have blobs, which cannot be determined without a blob directory.
-    """
+    """Wraps a transaction iterator to count the transactions, collect findings, and check that tids increase."""
 
     def __init__(self, source: Endpoint, transactions: Iterator[Any], outcome: CopyResult) -> None:
         self._source = source
         self._transactions = transactions
         self._outcome = outcome
-        self.unknown = 0
         self._sizes: deque[Counts] = deque()
 
     def __iter__(self) -> Iterator[Any]:
@@ -325,19 +327,21 @@ class _CheckedTransactions:
                 )
             last = transaction.tid
             fits = truncate_metadata(transaction, self._outcome.problems)
+            if fits is not transaction:
+                self._outcome.findings.truncated_tids.append(last)
             self._sizes.append(self._count_records(transaction))
             yield fits
 
     def _count_records(self, transaction: Any) -> Counts:
-        counts = Counts(transactions=1)
+        counts, findings = Counts(transactions=1), self._outcome.findings
         for record in last_records(transaction).values():
             counts.records += 1
             counts.bytes += len(record.data or b"")
-            self._outcome.referenced_databases |= _find_referenced_databases(record.data or b"")
+            findings.inspect_record(record.data or b"")
             if self._source.has_blob(record):
                 counts.blobs += self._has_blob(record, transaction.tid)
             elif self._source.open_blob is None:
-                self.unknown += may_have_blob(record.data)
+                findings.unchecked_records += may_have_blob(record.data)
         return counts
 
     def _has_blob(self, record: Any, tid: bytes) -> bool:
@@ -350,8 +354,7 @@ class _CheckedTransactions:
         try:
             self._source.open_blob(record.oid, tid).close()
         except POSKeyError:
-            self._outcome.problems.append(_describe_missing_blob(record.oid, tid))
-            self._outcome.missing_blobs.append((record.oid, tid))
+            self._outcome.findings.add_missing_blob(record.oid, tid)
             return False
         return True
 
@@ -364,18 +367,6 @@ class _CheckedTransactions:
         copied.blobs += counts.blobs
         copied.bytes += counts.bytes
         return counts.bytes
-
-
-def _find_referenced_databases(data: bytes) -> set[str]:
-    """Return the names of the other databases that a record refers to, or an empty set if it is unreadable."""
-    try:
-        data = unwrap(data) if is_wrapped(data) else data
-    except ValueError:
-        return set()
-    # This avoids parsing nearly all records. The opcodes alone also occur in most records with many references.
-    if LIST_REFERENCE_OPCODES not in data or not _FOREIGN_REFERENCE_TAG.search(data):
-        return set()
-    return {each.database for each in summarize(data).references if each.database and not each.weak}
 
 
 def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes) -> bool:
@@ -404,7 +395,7 @@ def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResul
             "without blobs"
         )
     if missing := outcome.compared.blobs_missing:
-        is_listed = missing <= len(outcome.missing_blobs)
+        is_listed = missing <= len(outcome.findings.missing_blobs) + outcome.findings.unlisted_blobs
         messages = outcome.notes if is_listed else outcome.problems
         messages.append(f"both sides are missing {format_count(missing, 'blob file')}")
     if outcome.compared.unexplained:

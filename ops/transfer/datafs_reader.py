@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +45,13 @@ _DATA_HEADER = struct.Struct(DATA_HDR)
 #: A transaction up to this size is read in one call, and its records are kept in memory.
 MAX_BUFFERED_TRANSACTION_BYTES = 4 << 20
 _UNREADABLE = (CorruptedError, POSError, ValueError, struct.error, UnicodeDecodeError)
+
+#: Receives the number of bytes that a long read has passed since the previous call.
+Progress = Callable[[int], object]
+
+
+def ignore_progress(_count: int) -> None:
+    pass
 
 
 class NotADataFile(Exception):
@@ -140,6 +147,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         self.size = self._file.seek(0, 2)
         self._unfinished = self.size  # the offset at which `scan_headers` found an unfinished transaction
         self._intact = IntactPrefix()
+        self._found = _MAGIC_LENGTH, Z64  # where the latest search has ended, and the preceding tid
         #: The offset after the last readable transaction. Set by `scan_headers`.
         self.end = _MAGIC_LENGTH
         self.corruptions: list[Corruption] = []
@@ -163,7 +171,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         has checked are not checked again.
         """
         self.corruptions = []
-        position, last = (_MAGIC_LENGTH, Z64) if start is None else self._find_start(start)
+        position, last = self._found = (_MAGIC_LENGTH, Z64) if start is None else self._find_start(start)
         while position < self.size:
             try:
                 header = self._read_valid_header(position, last)
@@ -189,7 +197,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                 yield transaction
             position = end
 
-    def scan_headers(self) -> tuple[bytes, bytes]:
+    def scan_headers(self, progress: Progress = ignore_progress) -> tuple[bytes, bytes]:
         """Scan the transaction headers, and return the last readable tid and the tid of the PackBound.
 
         Sets `corruptions` to the corrupt ranges that the headers reveal.
@@ -197,8 +205,11 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         self.corruptions = []
         position, last, bound = self._intact
         packed = PackBound(bound)
-        intact, self.end = None, position
+        intact, self.end, reported = None, position, 0
         while position < self.size:
+            if position - reported >= _CHUNK_BYTES:
+                progress(position - reported)
+                reported = position
             try:
                 header = self._read_valid_header(position, last)
             except _CorruptTransaction as error:
@@ -253,9 +264,10 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
         """Return the offset of the first transaction at or after `start`, and the preceding tid.
 
         Returns an earlier offset if new corruption is found. The search runs from both ends of the intact prefix
-        alternately, so that a position near either end is found quickly.
+        alternately, so that a position near either end is found quickly. Searches for ascending tids continue
+        each other.
         """
-        position, last = _MAGIC_LENGTH, Z64
+        position, last = self._found if self._found[1] < start else (_MAGIC_LENGTH, Z64)
         end, above = self._intact.end, maxtid
         with suppress(_CorruptTransaction):
             while position < end:

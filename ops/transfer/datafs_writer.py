@@ -9,13 +9,14 @@ from pathlib import Path
 
 from raftstorage.client.blobs.layout import detect_layout
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync, sync_directory
 from zc.lockfile import LockError, LockFile
 from ZODB.blob import LAYOUT_MARKER
 from ZODB.FileStorage import FileStorage, packed_version
 
-from .datafs_reader import DataFile
+from .datafs_reader import DataFile, Progress, ignore_progress
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
 from .receipt import ReceiptFile
 
@@ -101,8 +102,8 @@ def _prepare_existing(path: Path) -> None:
 
 
 def _require_intact(path: Path) -> None:
-    with DataFile(path) as file:
-        file.scan_headers()
+    with DataFile(path) as file, track_bytes("checking the file", file.size) as advance:
+        file.scan_headers(advance)
         damage = [each for each in file.corruptions if not each.harmless]
     if damage:
         raise CommandError(f"{path} is corrupt {damage[0]}. It was not modified", 2)
@@ -117,22 +118,24 @@ class _FileTarget(Target):
     def end_offset(self) -> int:
         return self.size()
 
-    def packed_tid(self) -> bytes:
+    def packed_tid(self, progress: Progress = ignore_progress) -> bytes:
         with DataFile(self._path) as file:
-            return file.scan_headers()[1]
+            return file.scan_headers(progress)[1]
 
     def last_tid(self) -> bytes:
         # Read the file, because FileStorage.lastTransaction() still returns the tid of an unfinished transaction
         # that it has truncated.
+        last: bytes = self.storage.lastTransaction()
         with DataFile(self._path) as file:
-            return file.scan_headers()[0]
+            return last if file.has_transaction_ending_at(file.size, last) else file.scan_headers()[0]
 
 
 def _open(path: Path, blob_dir: Path | None) -> Target:
     if blob_dir is not None:
         _restore_layout_marker(blob_dir)
     try:
-        storage = FileStorage(str(path), blob_dir=None if blob_dir is None else str(blob_dir))
+        with track_bytes("loading the file's index", None):
+            storage = FileStorage(str(path), blob_dir=None if blob_dir is None else str(blob_dir))
     except LockError as error:
         raise _lock_error(path, error) from None
     if blob_dir is not None:
@@ -151,8 +154,8 @@ def _restore_layout_marker(blob_dir: Path) -> None:
 
 def _truncate_unfinished(partial: Path) -> None:
     """Truncate the unfinished transaction that an interrupted export left at the end of the file."""
-    with DataFile(partial) as file:
-        file.scan_headers()
+    with DataFile(partial) as file, track_bytes("checking the file", file.size) as advance:
+        file.scan_headers(advance)
         damage = file.corruptions
     if damage and damage[-1].offset + damage[-1].size == file.size:
         os.truncate(partial, damage[-1].offset)
@@ -162,7 +165,7 @@ def _is_empty(partial: Path) -> bool:
     if partial.stat().st_size == 0:  # the disk had no space for the header
         return True
     with DataFile(partial) as file:
-        return file.scan_headers()[0] == Z64
+        return next(file.iterator(), None) is None
 
 
 def publish(partial: Path, path: Path) -> None:

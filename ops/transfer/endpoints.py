@@ -36,6 +36,7 @@ from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.ops.connect.ancestry import may_have_collected, read_position
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
@@ -46,7 +47,7 @@ from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorage
 from ZODB.POSException import POSKeyError, UndoError
 
 from .blob_directory import SourceBlobDirectory
-from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound
+from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
 from .receipt import ReceiptFile
 
 #: The name prefix of the temporary files in which blobs are staged for a target.
@@ -65,6 +66,8 @@ CACHE_BYTES = 1 << 20
 BLOB_CACHE_BYTES = 256 << 20
 
 METADATA_FIELDS = ("user", "description", "extension")
+#: A text is truncated before a whole UTF-8 character, so it may end up this much shorter than the limit.
+_MAX_CONTINUATION_BYTES = 3
 
 
 class Endpoint:
@@ -79,7 +82,7 @@ class Endpoint:
         self.storage = storage
         # Only RelStorage has this attribute. All other iterable storages keep history.
         self.keeps_history = getattr(storage, "keep_history", True) is not False
-        self.receipt_file: ReceiptFile | None = None  # only a Data.fs has one
+        self.receipt_file: ReceiptFile | None = None
         with ExitStack() as stack:
             stack.callback(storage.close)
             self.open_blob: OpenBlob | None = blob_opener(storage)
@@ -136,7 +139,7 @@ class Endpoint:
         """Return the approximate size in bytes, for a progress bar."""
         return int(self.storage.getSize())
 
-    def packed_tid(self) -> bytes:
+    def packed_tid(self, progress: Progress = ignore_progress) -> bytes:
         """Return the tid up to which a pack may have removed records, or eight zero bytes if there was no pack.
 
         This may read every transaction header, so it is only called when records are missing.
@@ -144,12 +147,22 @@ class Endpoint:
         bound = PackBound()
         for each in self.transactions():
             bound.add(each.tid, each.status)
+            progress(0)  # only the headers are read
         return bound.tid
 
     def transactions(self, start: bytes = Z64, stop: bytes | None = None) -> Iterator[Any]:
         """Iterate over the transactions from `start` to `stop`, inclusive, in tid order."""
         # RelStorage has an internal row with tid 0.
         return (each for each in _iterate(self.storage, start, stop) if each.tid != Z64)
+
+    def scan(self, progress: Progress, start: bytes = Z64, stop: bytes | None = None) -> Iterator[Any]:
+        """Like `transactions`, and report the size of each transaction's records."""
+        for transaction in self.transactions(start, stop):
+            yield transaction
+            progress(sum(len(record.data or b"") for record in transaction))
+
+    def has_revision(self, oid: bytes, tid: bytes) -> bool:
+        return any(record.oid == oid for transaction in self.transactions(tid, tid) for record in transaction)
 
     def has_blob(self, record: Any) -> bool:
         """Return whether a record has a blob, even if it is compressed or encrypted, or its file is missing.
@@ -219,9 +232,10 @@ class FileEndpoint(Endpoint):
     def __init__(self, path: Path, blob_dir: Path | None) -> None:
         self.file = DataFile(path)
         super().__init__(str(path), self.file)
-        self.receipt_file = ReceiptFile(path)
+        self.receipt_file = ReceiptFile(path, settings=str(blob_dir.resolve()) if blob_dir else "")
         self.file.load_checkpoint()
-        self._last, self._packed = self.file.scan_headers()
+        with track_bytes("checking the file", self.file.size) as advance:
+            self._last, self._packed = self.file.scan_headers(advance)
         self.file.save_checkpoint()
         if blob_dir is not None:
             if not blob_dir.is_dir():
@@ -237,7 +251,7 @@ class FileEndpoint(Endpoint):
     def last_tid(self) -> bytes:
         return self._last
 
-    def packed_tid(self) -> bytes:
+    def packed_tid(self, progress: Progress = ignore_progress) -> bytes:
         return self._packed
 
     def end_offset(self) -> int:
@@ -297,6 +311,15 @@ class Target(Endpoint):
         """Return whether the storage has the keep-garbage mark, but not where older clients look for it."""
         with zodb_errors():
             return self.keeps_garbage() and not gc_marker.is_marked(self.storage.cluster)
+
+    def list_local_paths(self) -> list[Path]:
+        """Return the Data.fs and the blob directory that the storage writes to, as far as it has them."""
+        if isinstance(self.storage, ClientStorage):
+            return []
+        # RelStorage keeps its directory in a helper.
+        layout = getattr(getattr(self.storage, "blobhelper", self.storage), "fshelper", None)
+        names = getattr(self.storage, "_file_name", None), getattr(layout, "base_dir", None)
+        return [Path(name) for name in names if name]
 
     def store_transactions(
         self, transactions: Iterable[Any], source: Endpoint, progress: Callable[[], object]
@@ -429,7 +452,10 @@ def open_source(text: str, blob_dir: Path | None = None) -> Endpoint:
     try:
         return FileEndpoint(path, blob_dir)
     except NotADataFile:
-        return _require_iterable(Endpoint(text, _open_config(path)))
+        endpoint = _require_iterable(Endpoint(text, _open_config(path)))
+        # The file may hold a password, so the receipt gets its time instead of its content or a hash.
+        endpoint.receipt_file = ReceiptFile(path, settings=str(path.stat().st_mtime_ns), is_data_file=False)
+        return endpoint
 
 
 def _require_iterable(endpoint: Endpoint) -> Endpoint:
@@ -576,12 +602,12 @@ class ClusterEndpoint(Target):
             require_complete(self.storage.cluster, local=True)
         return self.last_tid()
 
-    def packed_tid(self) -> bytes:
+    def packed_tid(self, progress: Progress = ignore_progress) -> bytes:
         """Return the tid up to which a pack may have removed records.
 
         This covers packs that run during the copy, and packs from before the data was imported.
         """
-        return max(bytes(self.storage.lastPack()), super().packed_tid())
+        return max(bytes(self.storage.lastPack()), super().packed_tid(progress))
 
 
 class _CopySource:
@@ -603,9 +629,10 @@ def transaction_metadata(transaction: Any) -> tuple[bytes, bytes, bytes]:
     return user, description, extension_bytes(transaction)
 
 
-def has_long_metadata(transaction: Any) -> bool:
-    """Return whether a copy truncates the transaction's user or description."""
-    return any(len(as_bytes(text)) > MAX_METADATA_BYTES for text in (transaction.user, transaction.description))
+def may_be_truncated(transaction: Any) -> bool:
+    """Return whether a copied transaction's user or description is as long as a truncated text."""
+    longest = max(len(as_bytes(text)) for text in (transaction.user, transaction.description))
+    return longest >= MAX_METADATA_BYTES - _MAX_CONTINUATION_BYTES
 
 
 def truncate_metadata(transaction: Any, problems: list[str]) -> Any:
@@ -635,6 +662,6 @@ def truncate_metadata(transaction: Any, problems: list[str]) -> Any:
 def _truncate(text: bytes) -> bytes:
     """Truncate `text` to the size limit, without splitting a UTF-8 character."""
     end = min(len(text), MAX_METADATA_BYTES)
-    while end < len(text) and end > MAX_METADATA_BYTES - 3 and text[end] & 0xC0 == 0x80:
+    while end < len(text) and end > MAX_METADATA_BYTES - _MAX_CONTINUATION_BYTES and text[end] & 0xC0 == 0x80:
         end -= 1
     return text[:end]

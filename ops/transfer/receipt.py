@@ -1,4 +1,6 @@
-"""The receipt of the latest import from or export to a Data.fs, which is stored next to it as Data.fs.position."""
+"""The receipt of the latest import or export. It is stored next to the Data.fs, or to the ZConfig file of an
+import's source, with the suffix `.position`.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +9,21 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
 
 from .datafs_reader import Corruption, DataFile
-
-#: An oid and a tid.
-RevisionId = tuple[bytes, bytes]
+from .findings import Findings
 
 
 class Receipt(NamedTuple):
-    """Records that the file was equal to a cluster at `position`, and that both lacked `missing_blobs`.
+    """Records that the storage was equal to a cluster at `position`, apart from `findings`.
+
+    `findings` is None if they must be collected again: they were too many, an older release wrote the receipt, or
+    the source now has other settings, with which it may have other blobs.
 
     `lacks_garbage` means that the target had collected objects that the source still had. An undo or a restore in
     the source can make them reachable again, so the next run must compare in full.
@@ -30,36 +33,48 @@ class Receipt(NamedTuple):
     """
 
     position: Position
-    missing_blobs: Sequence[RevisionId] = ()
+    findings: Findings | None
     lacks_garbage: bool = False
     corruptions: Sequence[Corruption] | None = None
 
 
 class ReceiptFile:
-    """Stores the receipt for the Data.fs at `data_path`. `final_path` is the name that a new file will get."""
+    """Stores the receipt for the Data.fs or the ZConfig file at `path`.
 
-    def __init__(self, data_path: Path, final_path: Path | None = None) -> None:
-        self._data_path = data_path
-        self._path = Path(f"{final_path or data_path}.position")
+    Args:
+        final_path: The name that a new file will get.
+        settings: Changes whenever the storage may find its blobs elsewhere.
+        is_data_file: Only the receipt of a Data.fs can prove that its storage has only been appended to.
+    """
+
+    def __init__(
+        self, path: Path, final_path: Path | None = None, *, settings: str = "", is_data_file: bool = True
+    ) -> None:
+        self._data_path = path
+        self._path = Path(f"{final_path or path}.position")
+        self._settings = settings
+        self.is_data_file = is_data_file
 
     @property
     def is_writable(self) -> bool:
         return os.access(self._path.parent, os.W_OK)
 
     def load(self) -> Receipt | None:
-        """Return the receipt, if there is one and the Data.fs has only been appended to since.
-
-        The last transaction then still ends at the same offset, which a pack that removes anything changes.
-        """
-        with suppress(OSError, ValueError, KeyError, TypeError, DecodeError), DataFile(self._data_path) as file:
+        """Return the receipt, if there is one, and unless its Data.fs has changed other than by appending."""
+        with suppress(OSError, ValueError, KeyError, TypeError, DecodeError):
             fields = json.loads(self._path.read_bytes())
             position = Position.from_message(pb.Position.FromString(bytes.fromhex(fields["position"])))
-            if file.has_transaction_ending_at(fields["end"], position.last_tid):
-                blobs = [(bytes.fromhex(oid), bytes.fromhex(tid)) for oid, tid in fields["missing_blobs"]]
+            if not self.is_data_file or self._is_only_appended_to(fields["end"], position.last_tid):
+                findings = _decode_findings(fields) if fields.get("settings") == self._settings else None
                 ranges = fields.get("corruptions")
                 corruptions = None if ranges is None else [Corruption(*each) for each in ranges]
-                return Receipt(position, blobs, fields["lacks_garbage"], corruptions)
+                return Receipt(position, findings, fields["lacks_garbage"], corruptions)
         return None
+
+    def _is_only_appended_to(self, end: int, last: bytes) -> bool:
+        """Return whether the transaction `last` still ends at `end`. A pack that removes anything moves it."""
+        with DataFile(self._data_path) as file:
+            return file.has_transaction_ending_at(end, last)
 
     def save(self, receipt: Receipt, end: int) -> None:
         """Store the receipt if possible. Its last transaction ends at the offset `end`."""
@@ -67,11 +82,31 @@ class ReceiptFile:
             "end": end,
             "lacks_garbage": receipt.lacks_garbage,
             "position": receipt.position.to_message().SerializeToString().hex(),
-            "missing_blobs": [(oid.hex(), tid.hex()) for oid, tid in receipt.missing_blobs],
         }
+        if receipt.findings is not None:  # older releases ignore a receipt without `missing_blobs`
+            fields |= {"settings": self._settings, **_encode_findings(receipt.findings)}
         if receipt.corruptions is not None:
             fields["corruptions"] = [(each.offset, each.size, each.reason) for each in receipt.corruptions]
         with suppress(OSError):
             self._path.unlink(missing_ok=True)  # never write through a link, or into another user's file
             with self._path.open("x") as file:
                 json.dump(fields, file)
+
+
+def _encode_findings(findings: Findings) -> dict[str, Any]:
+    return vars(findings) | {
+        "missing_blobs": [(oid.hex(), tid.hex()) for oid, tid in findings.missing_blobs],
+        "truncated_tids": [tid.hex() for tid in findings.truncated_tids],
+        "referenced_databases": sorted(findings.referenced_databases),
+    }
+
+
+def _decode_findings(fields: dict[str, Any]) -> Findings:
+    return Findings(
+        missing_blobs=[(bytes.fromhex(oid), bytes.fromhex(tid)) for oid, tid in fields["missing_blobs"]],
+        truncated_tids=[bytes.fromhex(tid) for tid in fields["truncated_tids"]],
+        unchecked_records=fields["unchecked_records"],
+        is_compressed=fields["is_compressed"],
+        is_transformed=fields["is_transformed"],
+        referenced_databases=set(fields["referenced_databases"]),
+    )

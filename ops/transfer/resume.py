@@ -3,12 +3,16 @@
 The last run of a migration happens during downtime, so the check reads only a few transactions while the two sides
 have provably only been appended to. The proof is the receipt of a Data.fs, or else the target's last transaction.
 Without proof, all records are compared.
+
+The check also recovers the findings of earlier runs: from a receipt for the target's present state, or else by
+reading the whole target. A finding is dropped once either side no longer has its revision.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -23,8 +27,9 @@ from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
 from .compare import DatabasesDiffer, Side, compare
 from .datafs_reader import Corruption
-from .endpoints import ClusterEndpoint, Endpoint, last_records
-from .receipt import Receipt, RevisionId
+from .endpoints import ClusterEndpoint, Endpoint, last_records, may_be_truncated
+from .findings import Findings, RevisionId
+from .receipt import Receipt
 
 #: The number of most recent common transactions that are compared before an incremental copy.
 OVERLAP_TRANSACTIONS = 50
@@ -39,10 +44,9 @@ class ResumeCheck:
 
     Attributes:
         notes: Messages for the user.
-        missing_blobs: The blobs of earlier runs that neither side has.
+        findings: The findings of earlier runs that still hold.
         lacks_garbage: Whether the target has collected objects that the source still has.
         corruptions: The ranges of a Data.fs that earlier runs have skipped, or None if no receipt lists them.
-        has_checked_blobs: Whether `missing_blobs` is complete.
     """
 
     def __init__(
@@ -56,10 +60,9 @@ class ResumeCheck:
         self._is_export = isinstance(source, ClusterEndpoint)
         self._receipt_file = source.receipt_file or target.receipt_file
         self.notes: list[str] = []
-        self.missing_blobs: list[RevisionId] = []
+        self.findings = Findings()
         self.lacks_garbage = False
         self.corruptions: Sequence[Corruption] | None = None
-        self.has_checked_blobs = False
 
     def run(self, *, same_database: bool, since: bytes) -> None:
         """Raise CommandError, with exit code 2, unless the copy can continue.
@@ -71,19 +74,22 @@ class ResumeCheck:
         receipt = self._receipt_file.load() if self._receipt_file else None
         if receipt is not None and receipt.position.last_tid != tid:
             receipt = None
-        is_proven = receipt is not None and self._is_proven_by(receipt)
-        if receipt is not None:
-            self.corruptions = receipt.corruptions
+        expects_proof = self._receipt_file is not None and self._receipt_file.is_data_file
+        proof = receipt if expects_proof else None
+        is_proven = proof is not None and self._is_proven_by(proof)
+        if proof is not None:
+            self.corruptions = proof.corruptions
         first = next(target.transactions(Z64, tid), None)  # a pack may have removed every transaction
         samples = () if first is None else ((first.tid, first.tid), (_find_overlap_start(target, tid), tid))
         equal = sum(self._compare(start, stop) for start, stop in samples)
-        lacks_receipt = receipt is None and self._receipt_file is not None and self._receipt_file.is_writable
-        is_proven = is_proven or (not lacks_receipt and self._is_proven_by_last_transaction())
-        if receipt is not None and self._may_lack_garbage(receipt):
+        is_writable = self._receipt_file is not None and self._receipt_file.is_writable
+        lacks_proof = proof is None and expects_proof and is_writable
+        is_proven = is_proven or (not lacks_proof and self._is_proven_by_last_transaction())
+        if proof is not None and self._may_lack_garbage(proof):
             is_proven = False
         if not is_proven:
             with track_bytes("comparing with the earlier copy", target.size()) as advance:
-                if equal or _has_common_tid(source.transactions(Z64, tid), target.transactions(Z64, tid)):
+                if equal or _has_common_tid(*(side.scan(advance, Z64, tid) for side in (source, target))):
                     has_beginning = _is_packed(first) and since == Z64
                     self._compare(Z64 if first is None or has_beginning else first.tid, tid, advance)
                 elif same_database:
@@ -95,14 +101,7 @@ class ResumeCheck:
                         "their common transactions, use --same-database",
                         2,
                     )
-        if target.open_blob is None and target.receipt_file is None:
-            if next(self._find_missing_blobs(lambda _: None), None):
-                self.notes.append(f"earlier blobs were not checked: {target.name} was opened without blobs")
-        elif self._is_export or not is_proven:
-            with track_bytes("checking blobs", target.size()) as advance:
-                self._require_missing_in_source(self._find_missing_blobs(advance))
-        elif receipt is not None:
-            self._require_missing_in_source(receipt.missing_blobs)
+        self._recover_findings(receipt if is_proven and not self._is_export else None)
 
     # ---- proofs ----------------------------------------------------------------------------------------
 
@@ -181,24 +180,48 @@ class ResumeCheck:
             2,
         )
 
-    # ---- blobs -----------------------------------------------------------------------------------------
+    # ---- findings --------------------------------------------------------------------------------------
 
-    def _find_missing_blobs(self, progress: Callable[[int], object]) -> Iterator[RevisionId]:
-        """Yield the target's revisions that should have a blob, but have none."""
+    def _recover_findings(self, receipt: Receipt | None) -> None:
         target = self._target
+        if receipt is not None and receipt.findings is not None and self._describes_target(receipt):
+            self.findings = replace(receipt.findings, missing_blobs=[])
+            # The receipt of a Data.fs shows that no pack has removed a revision since.
+            may_be_packed = self._source.receipt_file is None or not self._source.receipt_file.is_data_file
+            self._check_missing_blobs(receipt.findings.missing_blobs, may_be_packed=may_be_packed)
+            return
+        with track_bytes("checking the earlier copy", target.size()) as advance:
+            if target.open_blob is not None or target.receipt_file is not None:
+                self._check_missing_blobs(self._inspect_target(advance), may_be_packed=True)
+            elif next(self._inspect_target(advance), None):
+                self.notes.append(f"earlier blobs were not checked: {target.name} was opened without blobs")
+
+    def _describes_target(self, receipt: Receipt) -> bool:
+        saved, now = receipt.position, self._position
+        return compare_epochs(saved, now) is Ancestry.ANCESTOR and saved.pack_steps == now.pack_steps
+
+    def _inspect_target(self, progress: Callable[[int], object]) -> Iterator[RevisionId]:
+        """Yield the target's revisions that should have a blob but have none, and collect the other findings."""
+        target, findings = self._target, self.findings
+        unchecked, has_blobs = 0, False
         # Only the source knows which encrypted or encoded records have blobs. It is read only if there are any.
         theirs: Iterator[Any] | None = None
         other: Any = None
-        for transaction in target.transactions(Z64, self._tid):
-            tid, records = transaction.tid, last_records(transaction).values()
-            progress(sum(len(record.data or b"") for record in records))
-            unreadable = set()
-            for record in records:
-                if may_have_blob(record.data) and not target.stores_blob_of(record):
-                    if is_blob_record(record.data):
-                        yield record.oid, tid
-                    else:
-                        unreadable.add(record.oid)
+        for transaction in target.scan(progress, Z64, self._tid):
+            tid, unreadable = transaction.tid, set()
+            if may_be_truncated(transaction):
+                findings.truncated_tids.append(tid)
+            for record in last_records(transaction).values():
+                findings.inspect_record(record.data or b"")
+                if not may_have_blob(record.data):
+                    continue
+                if target.stores_blob_of(record):
+                    has_blobs = True
+                elif is_blob_record(record.data):
+                    yield record.oid, tid
+                else:
+                    unreadable.add(record.oid)
+            unchecked += len(unreadable)
             if unreadable:
                 theirs = theirs or self._source.transactions(tid, self._tid)
                 if other is None or other.tid < tid:
@@ -206,10 +229,14 @@ class ResumeCheck:
                 for record in other if other is not None and other.tid == tid else ():
                     if record.oid in unreadable and self._source.stores_blob_of(record):
                         yield record.oid, tid
+        if self._source.open_blob is None and not has_blobs:
+            findings.unchecked_records = unchecked
 
-    def _require_missing_in_source(self, blobs: Iterable[RevisionId]) -> None:
-        """Raise CommandError if the source has one of these blobs, which the target lacks."""
+    def _check_missing_blobs(self, blobs: Iterable[RevisionId], *, may_be_packed: bool) -> None:
+        """Keep the blobs that the target lacks as findings. Raises CommandError if the source has one of them."""
         for oid, tid in blobs:
+            if may_be_packed and not self._source.has_revision(oid, tid):
+                continue
             if self._source.can_open_blob(oid, tid):
                 advice = (
                     "Check that --blob-dir is its blob directory, or export to a new file"
@@ -221,8 +248,7 @@ class ResumeCheck:
                     f"{self._target.name}. Nothing was written. {advice}",
                     2,
                 )
-            self.missing_blobs.append((oid, tid))
-        self.has_checked_blobs = True
+            self.findings.add_missing_blob(oid, tid)
 
 
 def _is_packed(transaction: Any) -> bool:

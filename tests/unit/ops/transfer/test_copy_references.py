@@ -6,7 +6,7 @@ import io
 import pickle
 
 import pytest
-from raftstorage.ops.transfer.copy import _find_referenced_databases
+from raftstorage.ops.transfer.findings import Findings
 from ZODB.utils import p64
 
 #: A pickler starts a new frame after this number of bytes, from protocol 4 on.
@@ -38,4 +38,6 @@ def make_record(protocol: int, reference: object, padding: int = 0) -> bytes:
 )
 def test_only_strong_references_are_found(protocol: int, reference: object, expected: set[str]) -> None:
     for padding in (0, *range(FRAME_BYTES - 80, FRAME_BYTES)):  # a frame ends at each part of the reference
-        assert _find_referenced_databases(make_record(protocol, reference, padding)) == expected, padding
+        findings = Findings()
+        findings.inspect_record(make_record(protocol, reference, padding))
+        assert findings.referenced_databases == expected, padding

@@ -69,7 +69,8 @@ def test_import_then_export_preserves_wrapped_blobs(
         outcome = run_import(text, db_address, verify=True)
     else:
         outcome = run_import(path, db_address, blob_dir=blobs, verify=True)
-    assert outcome.problems == outcome.notes == []
+    assert outcome.problems == []
+    assert ["the same wrapper" in note for note in outcome.notes] == [True]
     assert outcome.copied.blobs == outcome.compared.blobs == BLOBS
     assert read(ClientStorage(db_address, blob_dir=tmp_path / "cache")) == {"large": LARGE, "small": b"small"}
 
@@ -113,7 +114,7 @@ def test_from_one_storage_into_another(tmp_path: Path, db_address: str) -> None:
 def test_possible_blobs_are_noted_and_later_found_by_verify(tmp_path: Path, db_address: str) -> None:
     path, blobs = make(tmp_path / "Data.fs")
     outcome = run_import(path, db_address)
-    (note,) = outcome.notes
+    note, _about_the_wrapper = outcome.notes
     assert note.startswith(f"no blobs were copied, but {BLOBS} compressed or encrypted records could not")
     with pytest.raises(CommandError, match=r"the blob of object .* is missing in the database"):
         run_import(path, db_address, blob_dir=blobs, verify=True)
