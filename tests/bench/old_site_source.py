@@ -4,7 +4,8 @@
 
 A million objects come with 150,000 transactions, 1.3 million records and 50,000 blobs of 2 to 50 kB. Three hot
 objects have 50,000 revisions each. The graph is root -> top -> folders -> buckets -> documents -> 19 parts, one of
-which is a blob. The last transaction unlinks one folder in five. A few references dangle, and a few blobs are lost.
+which is a blob. The last transaction unlinks one folder in five. A few references dangle, and a few blobs
+are lost.
 
 Every record is a real pickle, but is written directly, because committing through ZODB is much slower.
 """
