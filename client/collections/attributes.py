@@ -9,6 +9,7 @@ from types import MemberDescriptorType
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import INDEXED, entries_of, state_of
 
 from ..zodb import Broken
@@ -31,9 +32,13 @@ def require_stored(cls: type, name: str) -> None:
 
 
 def require_stored_attributes(index_set: IndexSet, member: Any, indexes: Iterable[AnyIndex]) -> None:
-    """Raise TypeError if the member provides an indexed attribute from outside its `__dict__`."""
-    problem = describe_unstored(member, indexes)
-    if problem is not None:
+    """Raise TypeError if the member provides an indexed attribute from outside its `__dict__`.
+
+    Raises AttributeError if the member lacks a field of any index, and only a migration step can supply it.
+    """
+    names = (name for index in index_set.indexes.values() for name in index.attributes)
+    with_missing_fields(type(member), names, state_of(member))
+    if (problem := describe_unstored(member, indexes)) is not None:
         raise TypeError(
             f"cannot index a member of {index_set.collection!r}: {problem}. Store it as a plain attribute"
         )

@@ -20,8 +20,9 @@ from typing import Any, Union, get_args, get_origin
 from uuid import UUID
 
 from persistent import Persistent
+from raftstorage.client.objects.records.field_defaults import default_factories
 
-from .declared import EACH, SORTED, TEXTS, default_of
+from .declared import EACH, SORTED, TEXTS, UNIQUE, default_of
 from .index_set import IndexSet
 from .introspection import read_annotations
 from .sort_keys import BYTES, DATETIME, DURATION, ENUM, IDENTIFIER, NUMBER, OBJECT, TEXT, TIME, TUPLE
@@ -90,25 +91,35 @@ def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True)
     """Return the indexed attributes that members may lack, and whose class default is not the index's default.
 
     The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
-    proves that no member lacks it.
+    proves that no member lacks it, and a field with a factory is included only if its own index has None.
     """
     found, classes, stored = {}, [cls] if cls else [], index_set.collection._stored_defaults
     for each in classes:  # the list grows
         classes += type.__subclasses__(each)
         for label, index in index_set.indexes.items():
             for name, old in zip(index.attributes, index.defaults, strict=True):
+                if name in default_factories(each) and name not in stored and not hasattr(each, name):
+                    if not are_missed or (name == label and _has_default_entry(index_set, name)):
+                        found[name] = name
+                    continue
                 if not hasattr(each, name) or name in stored or (default := default_of(each, name)) == old:
                     continue
                 is_inherited = hasattr(cls, name) and default_of(cls, name) is default
                 key = name if is_inherited else f"{each.__qualname__}.{name}"
                 if key in stored or (index.kind in (EACH, TEXTS) and not default):
                     continue
-                if are_missed and key != name == label and index.kind == SORTED and index.is_ready:
-                    lacking = index.indexed_value({})  # the key of the members that lack the attribute
-                    if not index_set.trees[name].keys(lacking, (*lacking, math.inf)):
-                        continue
-                found[key] = name
+                is_provable = are_missed and key != name == label and index.kind == SORTED and index.is_ready
+                if not is_provable or _has_default_entry(index_set, name):
+                    found[key] = name
     return found
+
+
+def _has_default_entry(index_set: IndexSet, name: str) -> bool:
+    """Return whether an index has an entry with the key of the members that lack its attribute."""
+    if (index := index_set.indexes[name]).kind not in (SORTED, UNIQUE):
+        return False
+    lacking = index.indexed_value({})
+    return bool(index_set.trees[name].keys(lacking, (*lacking, math.inf)))
 
 
 def without_outdated_indexes(index_set: IndexSet) -> IndexSet:

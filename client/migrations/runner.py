@@ -36,8 +36,9 @@ from transaction.interfaces import TransientError
 
 from ..objects import Connection, Database
 from ..objects.change_feed import ChangesLost
-from ..objects.records.field_defaults import store_varying_defaults
+from ..objects.records.field_defaults import MissingFieldError
 from ..zodb import Broken, POSException
+from .defaults import store_deferred_defaults, store_or_defer_defaults
 from .scan import ClassFilter, iter_records, make_name_filter
 from .state import (
     StepState,
@@ -150,7 +151,11 @@ def migrate(
                 stack.callback(unregister)
         stack.enter_context(transactions)
         on_progress = told if progress is None else progress
-        return [_StepRunner(transactions, step, on_progress, fake=fake).run() for step in to_do]
+        last = max((step.number for step in steps if step.number in pending and step.function), default=-1)
+        states = [_StepRunner(transactions, step, on_progress, last, fake=fake).run() for step in to_do]
+        if to is None or last <= to:
+            store_deferred_defaults(transactions.run)
+        return states
 
 
 def _register_renames(db: Database, step: Step) -> Callable[[], None]:
@@ -225,7 +230,12 @@ class _DryRunTransactionRunner(_TransactionRunner):
         self._connection.close()
 
     def run(self, function: Callable[[Connection], Result], note: str, tries: int | None = None) -> Result:
-        result = function(self._connection)
+        savepoint = self._connection.savepoint()
+        try:
+            result = function(self._connection)
+        except StepFailed:  # the step may be tried again
+            savepoint.rollback()
+            raise
         self._connection.flush()
         self._connection.cache.minimize()
         return result
@@ -236,16 +246,17 @@ class _DryRunTransactionRunner(_TransactionRunner):
 
 
 class _StepRunner:
-    """Runs one migration step in this process."""
+    """Runs one migration step in this process. `last` is the number of the last pending step with a function."""
 
     def __init__(
-        self, transactions: _TransactionRunner, step: Step, progress: ProgressCallback, *, fake: bool = False
+        self, transactions: _TransactionRunner, step: Step, progress: ProgressCallback, last: int, *, fake: bool
     ) -> None:
         self._transactions = transactions
         self._db = transactions.db
         self._step = step
         self._progress = progress
         self._is_fake = fake
+        self._is_last = step.number >= last
         self._note = f"migrate: {step}"
         self._id = uuid.uuid4().hex
         self._batch_size = INITIAL_BATCH_SIZE
@@ -263,6 +274,10 @@ class _StepRunner:
                 return state
             except (CannotBeStored, UntrackedChange) as error:
                 raise StepFailed(f"{self._step}: {error}", self._step.number, None) from error
+            except StepFailed as error:  # the step may read a default that an earlier step has deferred
+                cause, run = error.__cause__, self._transactions.run
+                if not (isinstance(cause, MissingFieldError) and store_deferred_defaults(run, cause)):
+                    raise
             except _StepTakenOver:
                 self._wait_for_other_runner(timeout)
                 timeout *= 2  # the other process may only be slow
@@ -309,7 +324,7 @@ class _StepRunner:
 
             try:
                 rebuild(run, number.to_bytes(8))
-            except (TypeError, ValueError) as error:
+            except (TypeError, ValueError, MissingFieldError) as error:
                 message = f"{step}: cannot rebuild collection 0x{number:016x}: {format_error(error)}"
                 raise StepFailed(message, step.number, None) from error
 
@@ -496,7 +511,8 @@ class _StepRunner:
                     obj = connection.reader.add_to_cache(oid, connection.reader.make_ghost(record))
             if self._step.function is not None:
                 self._step.function(obj)
-            store_varying_defaults([*connection.registered[start:], *([] if oid is None else [obj])])
+            touched = [*connection.registered[start:], *([] if oid is None else [obj])]
+            store_or_defer_defaults(get_state(connection, self._step.number), touched, is_last=self._is_last)
         except TransientError:
             raise
         except Exception as error:

@@ -16,7 +16,7 @@ from ..unloading import Unloader
 from .records import SHORT, References
 from .schema import required_attributes
 from .text import MAX_SPOOLED_BYTES
-from .values import stored_attributes, to_json
+from .values import dumped_attributes, to_json
 
 
 class Dump(NamedTuple):
@@ -89,9 +89,9 @@ def _read_values(member: Any, attributes: Sequence[str] | None) -> Mapping[str, 
             f"cannot write {SHORT.repr(member)} as a row: it has no attributes. Pass objects, such as the "
             "results of a query, or dictionaries"
         )
-    values = member if isinstance(member, dict) else stored_attributes(member)
     if attributes is None:
-        return values
+        return member if isinstance(member, dict) else dumped_attributes(member)
+    values = member if isinstance(member, dict) else dumped_attributes(member, attributes)
     return {name: values[name] if name in values else getattr(member, name) for name in attributes}
 
 

@@ -6,26 +6,20 @@ import dataclasses
 import json
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet, Set
-from decimal import Decimal
+from contextlib import suppress
 from functools import partial
-from typing import Any, get_origin
+from typing import Any
 
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client.objects.records.field_defaults import default_factories
 from raftstorage.client.objects.records.index_state import entries_of
 
 from ..attributes import is_slot
-from ..introspection import read_annotations
 from .containers import copy_with_contents
-from .schema import (
-    ANY_ATTRIBUTE,
-    assigned_attributes,
-    attribute_types,
-    constructor_parameters,
-    required_attributes,
-    split_optional,
-)
+from .evidence import Evidence
+from .schema import constructor_parameters, is_annotated, required_attributes
 
 _MISSING = object()
 
@@ -33,32 +27,28 @@ _MISSING = object()
 Formatter = Callable[[Any], str | None]
 
 
-def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = frozenset()) -> Any:
-    """Create an object with these values. `typed` names the attributes whose types the caller has declared.
+def create_instance(
+    cls: Any, values: Mapping[str, Any], evidence: Evidence | None = None, later: Set[str | None] = frozenset()
+) -> Any:
+    """Create an object with these values. `later` names the attributes whose values are only placeholders.
 
     The constructor runs if the values include all of its required arguments, so that it can validate them and set
     defaults. A dump contains stored values, so they replace the attributes of the same name that the constructor
     derives from them. An argument that the constructor does not store under its own name is not stored.
     """
-    parameters = constructor_parameters(cls)
+    parameters, evidence = constructor_parameters(cls), evidence or Evidence(cls)
     missing = [name for name in required_attributes(cls) if name not in values]
     absent = missing
     if missing and not dataclasses.is_dataclass(cls) and not values.keys() <= parameters.keys():  # a dump
-        assigned = {*assigned_attributes(cls)}
-        if not assigned or ANY_ATTRIBUTE in assigned:  # only annotations can say what the code does not show
-            annotated = {name for name in attribute_types(cls) if _is_annotated(cls, name)}
-            assigned |= annotated if values.keys() <= annotated else {*annotated, *missing}
-        assigned = {name for name in assigned if name != ANY_ATTRIBUTE and not hasattr(cls, name)}
-        absent = sorted(name for name in assigned if values.keys().isdisjoint({name, name.lstrip("_")}))
+        absent = evidence.find_absent(values.keys(), missing)
     if absent:
         raise ValueError(
             f"{cls.__name__} requires {', '.join(map(repr, absent))}. Add the column, or remove the row"
         )
     arguments = {} if missing else {name: _copy_containers(values[name]) for name in parameters if name in values}
-    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-        factory: Any = get_origin(field.default_factory) or field.default_factory
-        if field.name in arguments and factory in (PersistentList, PersistentMapping):
-            arguments[field.name] = _conform(arguments[field.name], factory())  # the annotation may say `list`
+    for name, make in default_factories(cls).items():
+        if _has_items(value := arguments.get(name)) or isinstance(value, Mapping):
+            arguments[name] = _conform_to_default(value, make)
     embedded = list(_list_embedded_fields(arguments.values()))
     made = cls.__new__(cls) if missing else cls(**arguments)
     for obj, name, old in embedded:
@@ -67,10 +57,15 @@ def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = froze
     state = getattr(made, "__dict__", {})
     for name, value in values.items():
         held = state[name] if name in state else getattr(made, name, _MISSING) if is_slot(cls, name) else _MISSING
-        if name in arguments and (held is _MISSING or held is value or held == value):
+        if name in arguments and held is _MISSING:
             continue
-        conformed = _conform(value, held)
-        _require_same_type(cls, name, held, conformed, typed)
+        is_kept = name in arguments and (held is value or held == value)
+        held = None if held is _MISSING else held
+        conformed = held if is_kept else _conform(value, _find_model(name, value, held, evidence))
+        if value is not None or name not in later:
+            evidence.check(name, conformed, held, is_constructed=name in arguments)
+        if is_kept:
+            continue
         descriptor: Any = getattr(cls, name, None)
         if name in state or (hasattr(made, "__dict__") and not hasattr(descriptor, "__set__")):
             state[name] = conformed
@@ -80,6 +75,23 @@ def create_instance(cls: Any, values: Mapping[str, Any], typed: Set[str] = froze
         except AttributeError as error:
             raise _read_only_error(cls, name) from error
     return made
+
+
+def _conform_to_default(value: Any, make: Callable[[], Any]) -> Any:
+    """Return a container in the types that its field's factory creates. The annotation may say only `list`."""
+    default = None
+    with suppress(Exception):  # the factory may need a context, such as a request
+        default = make()
+    is_overruled = type(default) is not type(value) and type(default).__module__ == "builtins"
+    return value if is_overruled else _conform(value, default)
+
+
+def _find_model(name: str, value: Any, held: Any, evidence: Evidence) -> Any:
+    """Return `held`, or in its absence an empty persistent container if the members store one for this value."""
+    if held is None and type(value) in (list, dict):
+        cls = PersistentList if type(value) is list else PersistentMapping
+        return cls() if any(type(each) is cls for each in evidence.stored_values(name)) else None
+    return held
 
 
 def _copy_containers(value: Any) -> Any:
@@ -101,22 +113,23 @@ def _list_embedded_fields(values: Iterable[Any], *owners: int) -> Iterator[tuple
             yield from _list_embedded_fields(value.values() if isinstance(value, Mapping) else value, *owners)
 
 
-def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter, typed: Set[str]) -> None:
+def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter, evidence: Evidence) -> None:
     """Assign a value to an existing object, unless it already has that value. Raises ValueError if it cannot.
 
     A dump omits time zones, identities and undeclared types. Whatever it would write the same is therefore kept.
     """
     cls: type = type(obj)
     held = getattr(obj, name, _MISSING)
-    is_declared = _is_annotated(cls, name) or (hasattr(cls, name) and not dataclasses.is_dataclass(cls))
+    is_declared = is_annotated(cls, name) or (hasattr(cls, name) and not dataclasses.is_dataclass(cls))
     if held is _MISSING and name in constructor_parameters(cls) and not is_declared:
         raise ValueError(
             f"cannot set {name!r} on an existing {cls.__name__}: it is an argument of the constructor, but not an "
             "attribute. Skip the column, or annotate the attribute in the class. If the value refers to a later "
             "row, put that row first"
         )
-    if (conformed := _conform(value, held, format_value)) is not held:
-        _require_same_type(cls, name, held, conformed, typed)
+    own = None if held is _MISSING else held
+    if (conformed := _conform(value, _find_model(name, value, own, evidence), format_value)) is not held:
+        evidence.check(name, conformed, own)
         try:
             setattr(obj, name, conformed)
         except AttributeError as error:
@@ -126,29 +139,6 @@ def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter, t
 def has_value(held: Any, value: Any, format_value: Formatter) -> bool:
     """Return whether `held` is `value`, apart from the types of its containers and what a dump omits."""
     return held is value or held == value or _conform(value, held, format_value) is held
-
-
-def _require_same_type(cls: type, name: str, held: Any, value: Any, typed: Set[str]) -> None:
-    """Raise ValueError unless a declaration, the constructor or the current value vouches for a value's type."""
-    is_empty, hint = held is None or held is _MISSING, split_optional(attribute_types(cls).get(name))[0]
-    if type(held) is type(value) or name in typed or (value is None and (is_empty or type(held) is hint)):
-        return
-    is_widened = type(held) is int and hint in (float, Decimal)
-    is_compatible = is_empty or value is None or is_widened or hint in (Any, object)
-    is_hidden = ANY_ATTRIBUTE in assigned_attributes(cls) and name in constructor_parameters(cls)
-    if is_compatible and assigned_attributes(cls).get(name, is_empty and not is_hidden):
-        return
-    if not isinstance(getattr(cls, name, None), property) and not _is_annotated(cls, name):
-        raise ValueError(
-            f"cannot store a {type(value).__name__} in {name!r}: {cls.__name__} may convert that argument to "
-            "another type. Annotate the attribute in the class, pass its type in types=, or skip the column"
-        )
-
-
-def _is_annotated(cls: type, name: str) -> bool:
-    if dataclasses.is_dataclass(cls):  # An `InitVar` has an annotation, but is only an argument.
-        return any(field.name == name for field in dataclasses.fields(cls))
-    return any(name in read_annotations(each) for each in cls.__mro__)
 
 
 def _read_only_error(cls: type, name: str) -> ValueError:

@@ -7,7 +7,7 @@ import dataclasses
 import json
 import math
 from collections import abc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -21,6 +21,7 @@ from uuid import UUID
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client.objects.records.field_defaults import default_factories, with_missing_fields
 from raftstorage.client.objects.records.index_state import INDEX_STATE_ATTRIBUTES, entries_of, state_of
 from raftstorage.proto.util.text import format_count
 
@@ -77,6 +78,14 @@ def stored_attributes(obj: Any) -> dict[str, Any]:
     }
 
 
+def dumped_attributes(obj: Any, names: Iterable[str] | None = None) -> dict[str, Any]:
+    """Return `stored_attributes` for a dump of `names`. Raises AttributeError if a field needs a migration."""
+    cls: type = type(obj)
+    found = stored_attributes(obj)
+    lacking = [name for name in names or found if name in default_factories(cls) and not hasattr(obj, name)]
+    return {**found, **with_missing_fields(cls, lacking, {})}
+
+
 def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) -> Any:
     """Return the JSON form of a value, or raise TypeError. A member of a collection becomes its key.
 
@@ -121,7 +130,7 @@ def to_json(value: Any, target: Collection[Any] | None, depth: int = MAX_DEPTH) 
             raise TypeError("two keys of a mapping would be written the same, as 1 and '1' are")
         return pairs
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {name: convert(each) for name, each in stored_attributes(value).items()}
+        return {name: convert(each) for name, each in dumped_attributes(value).items()}
     raise TypeError(
         f"a {type(value).__name__} is neither a plain value, a dataclass, nor in a collection with a key"
     )

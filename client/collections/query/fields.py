@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import entries_of, state_of
 from raftstorage.client.zodb import POSException
 
@@ -42,7 +43,7 @@ class Field:
 
     def read(self, cls: type, state: Any) -> Any:
         """Return the value of the first attribute for a member with this class and these attributes."""
-        if self._first in state:
+        if self._first in state or self._first in (state := with_missing_fields(cls, [self._first], state)):
             return state[self._first]
         index = self._index
         if index is None or not index.is_ready:
@@ -114,7 +115,10 @@ class Field:
                     raise TypeError(f"cannot follow {self.name}: the path leads through a {type(owner).__name__}")
                 state = state_of(owner) if isinstance(owner, Persistent) else {}
                 # A sort order often comes from a request, so a path must not lead to `_p_jar` or `__class__`.
-                if name in state or (owner is not None and not name.startswith("_") and hasattr(owner, name)):
+                is_public = owner is not None and not name.startswith("_")
+                if name not in state and is_public and not hasattr(owner, name):
+                    state = with_missing_fields(type(owner), [name], state)
+                if name in state or (is_public and hasattr(owner, name)):
                     self._lacking[position] = None
                     found.append(state[name] if name in state else getattr(owner, name))
                 else:

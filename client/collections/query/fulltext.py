@@ -12,6 +12,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
+from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import TEXT_INDEX
 
 from ..declared import AnyIndex
@@ -99,7 +100,10 @@ def _matcher(phrase: Sequence[Word], scope: QueryContext) -> Callable[[type, Any
     """Return a predicate that tests a member's state for the phrase, without using the index."""
     index, tokenize = _index(scope), _tokenizer(scope)
     needle = f" {' '.join(word.text for word in phrase)}{'' if phrase[-1].is_prefix else ' '}"
-    return lambda cls, state: any(needle in f" {' '.join(tokenize(text))} " for text in index.indexed_value(state))
+    return lambda cls, state: any(
+        needle in f" {' '.join(tokenize(text))} "
+        for text in index.indexed_value(with_missing_fields(cls, index.attributes, state))
+    )
 
 
 def _tokenizer(scope: QueryContext) -> Tokenizer:

@@ -19,6 +19,7 @@ from numbers import Number
 from typing import Any, NamedTuple, TypeVar
 
 from persistent import Persistent
+from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import state_of
 from raftstorage.proto.tids import Z64
 
@@ -589,8 +590,10 @@ def _attribute_keys(
     scope: QueryContext, cls: type, state: Any, name: str, index: AnyIndex | None, ranges: Sequence[Range]
 ) -> Sequence[Key]:
     """Return the keys by which a member's attribute is compared. A container has one key per item."""
-    if name not in state and (index is None or not index.is_ready):
-        require_stored(cls, name)
+    if name not in state:
+        if index is None or not index.is_ready:
+            require_stored(cls, name)
+        state = with_missing_fields(cls, [name], state)
     if index is not None:
         found = index.indexed_value(state)
         if index.kind != EACH and found[0] == OBJECT and not index.is_ready:

@@ -8,36 +8,38 @@ restores the value in place, as it does for a stored object.
 
 from __future__ import annotations
 
-import builtins
-import dis
+import logging
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
-from datetime import date, datetime, time, timedelta, timezone
-from decimal import Decimal
-from enum import Enum, EnumType
-from functools import lru_cache, partial
+from enum import EnumType
+from functools import lru_cache
 from inspect import getattr_static
 from io import BytesIO
-from types import CodeType, FunctionType, ModuleType, NoneType
-from typing import Any, Generic, NamedTuple, NoReturn, get_origin
-from uuid import UUID
+from typing import Any, NamedTuple, NoReturn, cast, get_origin
 from weakref import WeakValueDictionary
 
 from persistent import Persistent
-from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb import POSException, blob
 from raftstorage.client.zodb.pickles import Pickler
 
-#: The immutable types, and the classes whose instances depend only on their arguments.
-_VALUE_TYPES = (NoneType, bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta, timezone, UUID)
-_CONSTANT_CLASSES = (*_VALUE_TYPES, list, tuple, set, frozenset, dict, bytearray, range, object, Generic)
-_CONSTRUCTION_METHODS = ("__new__", "__init__", "__post_init__", "__setattr__")
-_CONTAINER_PACKAGES = ("BTrees", "collections", "persistent")
+from .kinds import is_collection
+
+log = logging.getLogger(__name__)
+
+#: A factory varies if this number of calls have different results, or if it names a clock, which changes slowly.
+FACTORY_SAMPLES, CLOCK_NAMES = 20, frozenset({"now", "utcnow", "today", "localtime", "gmtime", "strftime"})
+#: The packages whose classes are known to be constant factories.
+_CONTAINER_PACKAGES = ("BTrees", "builtins", "collections", "persistent")
 #: In pure Python, an object without an oid does not report its changes to its jar.
 _IS_PURE_PYTHON = hasattr(Persistent, "_Persistent__jar")
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
+
+
+class MissingFieldError(AttributeError):
+    """An object of the class `obj` lacks the field `name`, and only a migration step can supply it."""
 
 
 def add_missing_defaults(obj: Persistent, state: Any) -> Any:
@@ -46,109 +48,124 @@ def add_missing_defaults(obj: Persistent, state: Any) -> Any:
     Only fields with a `default_factory` need this. A plain default is already a class attribute.
     """
     cls: type = type(obj)
-    factories = _default_factories(cls)
+    factories = default_factories(cls)
     if not factories or type(state) is not dict or factories.keys() <= state.keys():
         return state
-    missing = [name for name in factories if name not in state and _is_constant(cls, name)]
+    missing = [name for name in factories if name not in state and _find_refusal(cls, name) is None]
     return {name: _get_default(obj, name, factories[name]) for name in missing} | state
 
 
-def store_varying_defaults(objects: list[Any]) -> None:
-    """Give the changed objects the defaults that a load does not supply. Only a migration step may do this."""
-    for obj in objects:
-        for name, make in _default_factories(obj.__class__).items() if obj._p_changed else ():
-            if isinstance(getattr_static(obj, name, None), _MissingField):
-                setattr(obj, name, make())
+def with_missing_fields(cls: type, names: Iterable[str], state: Any) -> Any:
+    """Return `state` with the factory's value for each field in `names` that it lacks.
+
+    Whatever reads an object's state instead of its attributes must call this, so that it does not take a missing
+    field for None. Raises the same MissingFieldError as reading the attribute does.
+    """
+    factories = default_factories(cls)
+    for name in names if factories else ():
+        if name in factories and name not in state and not hasattr(cls, name):
+            if (refusal := _find_refusal(cls, name)) is not None:
+                refusal.__get__(None)
+            state = {**state, name: factories[name]()}
+    return state
+
+
+def list_refused_fields(obj: Any) -> list[str]:
+    """Return the fields that an object lacks, and that only a migration step can supply."""
+    obj._p_activate()
+    names = default_factories(obj.__class__)
+    return [name for name in names if isinstance(getattr_static(obj, name, None), _Refusal)]
+
+
+def store_refused_fields(obj: Any, only: MissingFieldError | None = None) -> int:
+    """Assign the defaults of refused fields, or only of the field of an error. Returns their number."""
+    names = list_refused_fields(obj)
+    if only is not None:
+        names = [name for name in names if name == only.name and isinstance(obj, cast(type, only.obj))]
+    for name in names:
+        setattr(obj, name, default_factories(obj.__class__)[name]())
+    return len(names)
 
 
 def release_defaults(obj: Any) -> None:
     """Unlink an object that is being stored from its defaults. Those that it still has are stored with it."""
     cls: type = type(obj)
-    for name in _default_factories(cls):
+    for name in default_factories(cls):
         if (jar := _jars.get((id(obj), name))) is not None:
             jar.release()
 
 
 @lru_cache(1024)
-def _default_factories(cls: type) -> dict[str, Callable[[], Any]]:
+def default_factories(cls: type) -> dict[str, Callable[[], Any]]:
+    """Return the `default_factory` of each dataclass field that has one."""
     found = fields(cls) if is_dataclass(cls) else ()
     return {field.name: field.default_factory for field in found if field.default_factory is not MISSING}
 
 
 @lru_cache(1024)
-def _is_constant(cls: type, name: str) -> bool:
-    """Return whether a field's default is constant and its changes are seen. If not, reading it will raise."""
-    make = _default_factories(cls)[name]
-    if not _is_proven_constant(make):
-        reason = "may give it another value at each load"
-    elif _IS_PURE_PYTHON and _inspect(make())[1]:
-        reason = "cannot be tracked without the C extension of `persistent`"
-    else:
-        return True
-    if not hasattr(cls, name):
-        setattr(cls, name, _MissingField(f"{cls.__name__}.{name}", reason))
-    return False
+def _find_refusal(cls: type, name: str) -> _Refusal | None:
+    """Decide whether objects that lack a field get its factory's value. If not, reading the field will raise.
+
+    Nothing can prove that a function is constant, so only evidence leads to a refusal, and doubt to a warning.
+    """
+    make = default_factories(cls)[name]
+    if (reason := _find_objection(make)) is not None:
+        refusal = _Refusal(cls, name, reason)
+        if not hasattr(cls, name):
+            setattr(cls, name, refusal)
+        return refusal
+    origin = get_origin(make) or make
+    is_standard = isinstance(origin, type) and origin.__module__.partition(".")[0] in _CONTAINER_PACKAGES
+    if not is_standard and not name.startswith("_v_"):
+        message = "objects stored without %s.%s call its default_factory at each load. If its result can vary, %s"
+        log.warning(message, cls.__name__, name, _describe_step(cls))
+    return None
 
 
-def _is_proven_constant(value: Any, *callers: Any) -> bool:
-    """Return whether a value is immutable, or is a factory whose code uses only such values and factories."""
-    value = get_origin(value) or value
-    if any(value is each for each in callers):
-        return False
-    if type(value) in _VALUE_TYPES or isinstance(value, Enum | EnumType) or value is type.__call__:
-        return True
-    if isinstance(value, type):
-        if value in _CONSTANT_CLASSES or value.__module__.partition(".")[0] in _CONTAINER_PACKAGES:
-            return True
-        used = [*value.__bases__, *_default_factories(value).values(), value.__class__.__call__]
-        for name, each in vars(value).items():  # a dataclass generates methods that only assign its fields
-            is_generated = type(each) is FunctionType and each.__code__.co_qualname.startswith("__create_fn__")
-            is_run = name in _CONSTRUCTION_METHODS and not is_generated
-            used.append(each if is_run else getattr(each, "fset", None))
-    elif isinstance(value, partial):
-        used = [value.func, *value.args, *value.keywords.values()]
-    elif isinstance(value, FunctionType):
-        used = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
-        used += _list_inputs(value.__code__, vars(builtins) | value.__globals__)
-    else:
-        return False
-    return all(_is_proven_constant(each, value, *callers) for each in used)
+def _find_objection(make: Any) -> str | None:
+    """Return the evidence that a factory cannot supply a value at each load, or None if there is none."""
+    try:
+        first, parts = _inspect(make())
+        if _names_clock(make) or any(_inspect(make())[0] != first for _ in range(FACTORY_SAMPLES)):
+            return "would give it another value at each load"
+    except Exception as error:  # it may need a context, such as a request
+        return f"raised {error!r}"
+    if any(is_collection(part) or isinstance(part, blob.Blob) for part in parts.values() if not part._p_oid):
+        return "creates a collection or a blob, which must be stored before it is used"
+    return "cannot be tracked without the C extension of `persistent`" if parts and _IS_PURE_PYTHON else None
 
 
-def _list_inputs(code: CodeType, names: dict[str, Any]) -> list[Any]:
-    """Return the classes and functions that a function names, and MISSING for anything else that it reads."""
-    found, previous = list[Any](), ""
-    for step in dis.get_instructions(code):
-        if step.argval in ("super", "__class__", "__init__"):  # the caller examines the base classes
-            continue
-        if isinstance(step.argval, CodeType):
-            found += _list_inputs(step.argval, names)
-        elif step.opname == "LOAD_GLOBAL":  # a variable may be assigned again, so its value proves nothing
-            named = names.get(step.argval)
-            found.append(named if callable(named) or isinstance(named, ModuleType) else MISSING)
-        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            owner = found.pop() if previous in ("LOAD_GLOBAL", "LOAD_ATTR") and not step.is_jump_target else None
-            named = getattr(owner, step.argval, MISSING)
-            is_constant = isinstance(owner, EnumType) or owner in _VALUE_TYPES  # such as `date.min`
-            is_definition = isinstance(owner, ModuleType) and (callable(named) or isinstance(named, ModuleType))
-            found.append(named if is_constant or is_definition else MISSING)
-        elif step.opname in ("LOAD_DEREF", "IMPORT_NAME", "LOAD_NAME", "LOAD_SUPER_ATTR"):
-            found.append(MISSING)
-        previous = step.opname
-    return found
+def _names_clock(make: Any) -> bool:
+    """Return whether a factory is or mentions one of CLOCK_NAMES, other than as a member of an enum."""
+    make = getattr(make, "func", make)  # a partial
+    names, codes = {getattr(make, "__name__", "")}, [make.__code__] if hasattr(make, "__code__") else []
+    for code in codes:  # The list grows, because a comprehension has code of its own on Python 3.11.
+        names.update(code.co_names)
+        codes += [each for each in code.co_consts if isinstance(each, type(code))]
+    enums = [each for each in map(getattr(make, "__globals__", {}).get, names) if isinstance(each, EnumType)]
+    return not CLOCK_NAMES.isdisjoint(names.difference(*(each.__members__ for each in enums)))
 
 
-class _MissingField(NamedTuple):
+def _describe_step(cls: type) -> str:
+    return (
+        f"add a migration step: @steps.each(N, {cls.__name__}) on a function that assigns the attribute, or that "
+        "sets `obj._p_changed = True` to store the default. Then apply all pending steps"
+    )
+
+
+class _Refusal(NamedTuple):
     """A descriptor that explains why an object lacks a field. Any stored value takes precedence."""
 
+    cls: type
     name: str
     reason: str
 
     def __get__(self, obj: object, cls: object = None) -> NoReturn:
-        raise AttributeError(
-            f"the object was stored without {self.name}, whose default_factory {self.reason}. "
-            f"Add a migration step: @steps.each(N, {self.name.partition('.')[0]}) on a function that sets "
-            "`obj._p_changed = True`, or that assigns the attribute"
+        raise MissingFieldError(
+            f"the object was stored without {self.cls.__name__}.{self.name}, whose default_factory {self.reason}. "
+            f"To supply it, {_describe_step(self.cls)}",
+            name=self.name,
+            obj=self.cls,
         )
 
 

@@ -1,19 +1,24 @@
-"""A load stores only what a declaration or the constructor vouches for."""
+"""A load refuses a value on evidence of a conversion, and warns if it has no evidence."""
 
 import io
+import logging  # noqa: F401 - the constructors in the tables use it
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date
 from decimal import Decimal
 from typing import Any
 
 import pytest
+from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
-from raftstorage.client.collections import Collection, InvalidFile, dump_csv, load_csv, load_jsonl
-from raftstorage.client.collections.files.instances import create_instance, update_attribute
-from raftstorage.client.collections.files.schema import assigned_attributes
+from persistent.mapping import PersistentMapping
+from raftstorage.client.collections import Collection, InvalidFile, dump_csv, dump_jsonl, load_csv, load_jsonl
+from raftstorage.client.collections.files import evidence
 
 from tests.unit.client.collections.invoices import Status, Thing
+
+Made = None  # the class that a test has defined
 
 
 class Product(Persistent):
@@ -35,12 +40,12 @@ def load(connection, members, text, **options):
 FILES = {
     "code,digest\n3,5": "requires 'price', 'tags'",
     "code,price\n3,5": "requires 'secret'",
-    "code,digest,price,tags,status\n3,5,1,[],paid": "may convert that argument",
-    "code,secret,price,status\n3,x,1,paid": "may convert that argument",
-    "code,secret,price,tags\n3,x,1,": "may convert that argument",
-    "code,status\n1,paid": "may convert that argument",
-    "code,status\n2,paid": "may convert that argument",
-    "code,tags\n1,": "may convert that argument",
+    "code,digest,price,tags,status\n3,5,1,[],paid": "stores a Status",
+    "code,secret,price,status\n3,x,1,paid": "stores a Status",
+    "code,secret,price,tags\n3,x,1,": "replaces None",
+    "code,status\n1,paid": "stores a Status",
+    "code,status\n2,paid": "stores a Status",
+    "code,tags\n1,": lambda things: things[1].tags is None,
     "code,price\n1,2.5": lambda things: things[1].price == 2.5,
     'code,tags\n1,"[""a""]"': lambda things: (type(things[1].tags), things[1].tags) == (PersistentList, ["a"]),
     "code,secret,price,status\n3,xy,1,": lambda things: (things[3].digest, things[3].status) == (2, None),
@@ -83,8 +88,8 @@ class Delegating(Persistent):
     ("text", "refusal"),
     [
         ("code,stock\n3,5", "requires '_name', 'price', 'status'"),
-        ("code,name,price,status\n3,a,1,paid", "may convert that argument"),
-        ("code,status\n1,paid", "may convert that argument"),
+        ("code,name,price,status\n3,a,1,paid", "stores a Status"),
+        ("code,status\n1,paid", "stores a Status"),
     ],
 )
 def test_what_a_constructor_delegates_counts_as_its_own(connection, text, refusal):
@@ -105,13 +110,30 @@ def set_status(obj, status):
     obj.status = convert(status)
 
 
-def define(body, annotations=()):
-    """Return a class whose constructor has this body."""
-    base = "Stored" if "__init__" in body else "Persistent"
-    source = f"class Made({base}):\n def __init__(self, code: int, secret: str, status: str | None):\n  {body}"
-    exec(source, names := dict(globals()))  # noqa: S102
-    names["Made"].__annotations__ = dict(annotations)
-    return names["Made"]
+@pytest.fixture
+def define(monkeypatch):
+    """Return a function that defines a class from the arguments and the body of its constructor."""
+
+    def define(body, arguments="secret: str, status: str | None", base="Persistent", **annotations):
+        base = "Stored" if "__init__(code" in body or "__init__(self, code" in body else base
+        source = f"class Made({base}):\n def __init__(self, code: int, {arguments}):\n  {body}"
+        exec(source, names := dict(globals()))  # noqa: S102
+        names["Made"].__annotations__ = annotations
+        monkeypatch.setitem(globals(), "Made", names["Made"])
+        return names["Made"]
+
+    evidence._warn_once.cache_clear()
+    return define
+
+
+def load_new(connection, cls, text, **options):
+    things = connection.root.things = Collection(cls, key="code")
+    (load_jsonl if text.startswith("{") else load_csv)(things, io.StringIO(text), **options)
+    return things
+
+
+def validate(value):
+    assert value != "invalid"
 
 
 INDIRECT = [
@@ -124,6 +146,7 @@ INDIRECT = [
     "self.code = code; set_status(self, status)",
     "self.code = code; alias = self; alias.status = convert(status)",
     "self.code = code; alias = self; alias.status = status and Status(status)",
+    "secret, status = convert(None), convert(status); self.code = code; self.status = status",
     "super().__init__(code, status=Status.OPEN if secret == 'y' else status)",
     "super().__init__(code, convert(status))",
     "super().__init__(code, status=status and Status(status))",
@@ -136,25 +159,128 @@ DIRECT = [
     "super().__init__(code=code, status=status)",
     "super(Made, self).__init__(code, status, **{})",
     "Stored.__init__(self, code, status); self.kind = type(self).__name__",
+    "self.code, self.status = code, status; logging.debug('created %r', self)",
+    "validate(status); self.code, self.status = code, status",
+    "self.code, self.status = code, status; self.parts = [f'{self.code}-{part}' for part in 'ab']",
+    "vars(self).update(code=code, status=status)",
 ]
 
 
+@pytest.mark.parametrize("has_evidence", [False, True])
 @pytest.mark.parametrize("body", INDIRECT + DIRECT)
-def test_only_a_visible_assignment_proves_a_type(body):
-    member = define(body)(1, "x", None)
-    with pytest.raises(ValueError, match="may convert") if body in INDIRECT else nullcontext():
-        update_attribute(member, "status", "paid", repr, set())
-    assert member.status == (None if body in INDIRECT else "paid")
+def test_an_empty_attribute_is_compared_with_other_members(connection, define, caplog, body, has_evidence):
+    cls = define(body)
+    members = [cls(1, "x", None), cls(2, "x", None), *[cls(3, "y", "open")] * has_evidence]
+    is_refused = has_evidence and body in INDIRECT
+    with pytest.raises(InvalidFile, match="stores a Status") if is_refused else nullcontext():
+        load(connection, members, "code,status\n1,paid\n2,paid")
+    assert members[0].status == (None if is_refused else "paid")
+    assert ["Made.status" in each and "Annotate" in each for each in caplog.messages] == [True] * (
+        not has_evidence
+    )
 
 
 @pytest.mark.parametrize("body", INDIRECT)
-def test_a_row_needs_the_attributes_that_a_constructor_assigns_indirectly(body):
-    for annotations in ({}, {"code": int}):
-        with pytest.raises(ValueError, match=r"requires.* 'status'"):
-            create_instance(define(body, annotations), {"code": 1, "stock": 5})
-    row = {"code": 1, "status": Status.PAID, "stock": 5}
-    annotated = define(body, {name: type(value) for name, value in row.items()})
-    assert vars(create_instance(annotated, row)) == row
+def test_a_row_needs_the_attributes_that_all_members_have(connection, define, body):
+    cls = define(body, code=int, stock=int)
+    with pytest.raises(InvalidFile, match="requires 'status'"):
+        load(connection, [cls(1, "x", "open")], "code,stock\n2,5")
+
+
+def test_a_row_that_skips_the_constructor_warns_without_evidence(connection, define, caplog):
+    body = "self.code, self.status = code, status"
+    assert len(load_new(connection, define(body, code=int, stock=int), "code,stock\n2,5\n3,5")) == 2
+    assert ["without calling Made()" in each for each in caplog.messages] == [True]
+    with pytest.raises(InvalidFile, match="requires 'status'"):
+        load_new(connection, define(body, stock=int, status=str), "code,stock\n2,5")
+
+
+@pytest.mark.parametrize("body", ["if status: self.status = status", "self.extra = {}; self.extra.update(a=1)"])
+def test_an_annotated_class_loads_its_own_dump(connection, define, body):
+    annotations = {"code": int, "digest": int, "status": str, "extra": dict}
+    cls = define(f"self.code, self.digest = code, len(secret)\n  {body}", "secret, status=None", **annotations)
+    cls.update = lambda self: setattr(self, "updated", True)
+    members = [cls(1, "x", "open"), cls(2, "x")]
+    dump_jsonl(members, file := io.StringIO())
+    assert [vars(each) for each in load_new(connection, cls, file.getvalue())] == [vars(each) for each in members]
+
+
+def test_a_mapping_can_fill_an_empty_attribute(connection, define):
+    cls = define("super().__init__(); self.code, self.due = code, due", "due: date | None", "PersistentMapping")
+    assert load(connection, [cls(1, None)], "code,due\n1,2026-01-02")[1].due == date(2026, 1, 2)
+
+
+#: The annotation of an argument, what the constructor stores, a value of the argument, and an edited cell.
+CONVERSIONS = [
+    ("list[str]", "[Status(each) for each in value]", ["open"], '["paid"]'),
+    ("list[str]", "PersistentList(map(Status, value))", ["open"], '["open", "paid"]'),
+    ("set[str]", "{Status(each) for each in value}", {"open"}, '["paid"]'),
+    ("dict", "{key: Decimal(each) for key, each in value.items()}", {"a": "1.5"}, '{"a": "2.5"}'),
+    ("dict", "{**value, 'b': Decimal(value['b'])}", {"a": "x", "b": "1.5"}, '{"a": "x", "b": "2.5"}'),
+    ("dict", "{int(key): each for key, each in value.items()}", {"1": "x"}, '{"2": "x"}'),
+    ("dict", "{'a': [Decimal(each) for each in value['a']]}", {"a": ["1.5"]}, '{"a": ["2.5"]}'),
+]
+
+
+@pytest.mark.parametrize("mode", ["add", "edit", "fill", "skip the constructor"])
+@pytest.mark.parametrize(("hint", "expression", "value", "cell"), CONVERSIONS)
+def test_a_load_keeps_the_types_of_items(connection, define, mode, hint, expression, value, cell):
+    cls = define(f"self.code, self.value = code, value and {expression}", f"secret: str, value: {hint}", n=int)
+    row = {"add": '3, "secret": ""', "edit": "1", "fill": "2", "skip the constructor": '3, "n": 0'}[mode]
+    with pytest.raises(InvalidFile, match="in an item of 'value'"):
+        load(connection, [cls(1, "", value), cls(2, "", None)], f'{{"code": {row}, "value": {cell}}}')
+
+
+@pytest.mark.parametrize("code", [1, 2])
+def test_a_declared_container_without_item_types_is_compared_too(connection, define, code):
+    cls = define("self.code, self.value = code, value", "value", value=dict)
+    text = f'{{"code": {code}, "value": {{"price": "2.5", "size": "large"}}}}'
+    with pytest.raises(InvalidFile, match="stores a Decimal"):
+        load(connection, [cls(1, {"price": Decimal(1), "size": 1})], text)
+    assert load(connection, [cls(1, {"price": "1", "size": 1})], text)[code].value["size"] == "large"
+
+
+@pytest.mark.parametrize("row", ["2", '3, "n": 0'])
+def test_a_container_gets_the_persistent_type_of_other_members(connection, define, row):
+    cls = define("self.code, self.tags = code, tags", "secret, tags", n=int, tags=list[str])
+    members = [cls(1, "", PersistentList("a")), cls(2, "", None)]
+    tags = load(connection, members, f'{{"code": {row}, "tags": ["a"]}}')[int(row[0])].tags
+    assert (type(tags), tags, tags is members[0].tags) == (PersistentList, ["a"], False)
+
+
+@pytest.mark.parametrize(
+    ("annotations", "types", "is_refused"),
+    [
+        ({}, {}, True),
+        ({"day": date}, {}, True),
+        ({"day": date | None}, {}, False),
+        ({}, {"day": date | None}, False),
+    ],
+)
+def test_only_a_declared_none_overrides_the_constructor(connection, define, annotations, types, is_refused):
+    cls = define("self.code, self.day = code, day or date.min", "day: date | None = None", **annotations)
+    with pytest.raises(InvalidFile, match="replaces None") if is_refused else nullcontext():
+        assert load_new(connection, cls, "code,day\n1,", types=types)[1].day is None
+
+
+@pytest.mark.parametrize(
+    ("hint", "factory", "cell", "is_right"),
+    [
+        (list[str], lambda: PersistentList(["new"]), '["a"]', lambda value: type(value) is PersistentList),
+        (list[str], PersistentList[str], "[]", lambda value: type(value) is PersistentList),
+        (dict, lambda: PersistentMapping(a=1), '{"b": 2}', lambda value: value.data == {"b": 2}),
+        (dict[str, int], OOBTree, '{"b": 2}', lambda value: (type(value), dict(value)) == (OOBTree, {"b": 2})),
+        (dict[str, list], lambda: {"a": PersistentList()}, '{"a": [1]}', lambda value: value["a"].data == [1]),
+        (list[int], tuple, "[1]", lambda value: value == [1]),
+        (list[int], lambda: 1 / 0, "[1]", lambda value: value == [1]),
+    ],
+)
+def test_a_container_gets_the_type_of_its_factory(connection, monkeypatch, hint, factory, cell, is_right):
+    fields = [("code", int), ("value", hint, field(default_factory=factory))]
+    cls = make_dataclass("Made", fields, bases=(Persistent,), eq=False)
+    cls.__module__ = __name__
+    monkeypatch.setitem(globals(), "Made", cls)
+    assert is_right(load_new(connection, cls, f'{{"code": 1, "value": {cell}}}')[1].value)
 
 
 def test_a_cell_keeps_a_type_that_the_application_assigned(connection):
@@ -162,26 +288,6 @@ def test_a_cell_keeps_a_type_that_the_application_assigned(connection):
     product.price = Decimal("1.10")
     with pytest.raises(InvalidFile, match="cannot store a float in 'price'"):
         load(connection, [product], "code,price\n1,2.5")
-
-
-class Base:
-    def __init__(self, a):
-        self.a = a
-
-
-class Assigning(Base):
-    def __init__(self, a, b, c, d, e, f, g, h, i):
-        super().__init__(a)
-        self.b, self.c = b, str(c)
-        d = str(d)
-        self.d, self.e, self.f = d, e, e
-        self.g = str(g) if a else g
-        self.h = h or ()
-        self.i, a.j, self._v_k = i, i, self
-
-
-def test_only_an_argument_that_is_stored_as_it_is_describes_its_attribute():
-    assert assigned_attributes(Assigning) == {name: name in "abei" for name in "abcdefghi"}
 
 
 @pytest.mark.parametrize(

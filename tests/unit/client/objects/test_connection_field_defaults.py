@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import copy
 import decimal
+import io
+import json
 import os
+import pickle
 import subprocess
 import sys
 import time
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date, datetime
+from datetime import UTC, date, datetime
 from decimal import Decimal
+from enum import Enum
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 
 import persistent.list
@@ -23,11 +29,10 @@ import pytest
 from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from persistent.list import PersistentList
-from raftstorage.client import ConflictError
+from raftstorage.client import Blob, ConflictError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection
-from raftstorage.client.migrations import Steps, migrate
-from raftstorage.client.objects.records.field_defaults import add_missing_defaults
+from raftstorage.client.collections import Collection, dump_jsonl, load_jsonl
+from raftstorage.client.migrations import StepFailed, Steps, defaults, migrate
 
 from tests.unit.client.collections import invoices
 from tests.unit.client.collections.invoices import Status
@@ -179,30 +184,7 @@ def test_a_default_that_this_transaction_replaced_is_an_ordinary_object(db):
         assert not garage._p_changed
 
 
-@pytest.mark.parametrize("factory", [uuid4, date.today, lambda: [datetime.now().date()], count().__next__])
-def test_a_default_that_varies_needs_a_migration(monkeypatch, factory):
-    new = [
-        ("id", Any, field(default_factory=factory)),
-        ("day", Any, field(default_factory=lambda: date(2020, 1, 1))),
-    ]
-    cls = make_dataclass("Garage", new, bases=(Persistent,), eq=False)
-    cls.__module__ = __name__
-    monkeypatch.setitem(globals(), "Garage", cls)
-    with open_database("memory:") as db, db.transaction() as connection:
-        garage = connection.root.garage = cls.__new__(cls)  # as stored before the fields existed
-        connection.savepoint()
-        garage._p_deactivate()
-        assert garage.day == date(2020, 1, 1)
-        with pytest.raises(AttributeError, match="migration step"):
-            _ = garage.id
-        garage.id = value = factory()
-        connection.savepoint()
-        garage._p_deactivate()
-        assert garage.id == value
-        assert cls().id is not None
-
-
-LIMIT = 5
+LIMIT, ROLES, SETTINGS = 5, ("reader",), {"language": "en"}
 
 
 class Counter(Persistent):
@@ -211,68 +193,245 @@ class Counter(Persistent):
         self.counts = {name: 0 for name in "ab"}  # noqa: C420
 
 
-class Stamped(Counter):
-    def __init__(self):
-        super().__init__()
-        self.at = time.time()
-
-
 @dataclass
 class Nested:
     before: After = field(default_factory=lambda: After("a"))
 
 
-class Clocked(type):
-    def __call__(cls):
-        return time.time()
+class Point(NamedTuple):
+    x: int = 0
 
 
-def define_interactively(source):
-    exec(source, names := dict(globals()))  # noqa: S102
-    return names["Made"]
+@dataclass(frozen=True)
+class Money:
+    cents: int = 0
+
+    def __post_init__(self):
+        if self.cents < 0:
+            raise ValueError("negative")
 
 
+class Token:
+    def __str__(self):
+        return uuid4().hex
+
+
+class Stamped:
+    at = property(fset=lambda self, _: vars(self).update(at=time.perf_counter_ns()))
+
+    def __init__(self):
+        self.at = None
+
+
+When = Enum("When", "today later")
+
+STANDARD = [list, dict, set, str, PersistentList, PersistentList[str], OOBTree, OrderedDict]
 CONSTANT = [
     lambda: persistent.list.PersistentList(), lambda: invoices.Status.OPEN, lambda: date.min, lambda: UUID(int=0),
-    list, PersistentList[str], OOBTree, Counter, Nested, partial(dict, a=1), lambda: [], lambda: {"a": [1]},  # noqa: PIE807
+    Counter, Nested, partial(dict, a=1), lambda: [], lambda: {"a": [1]}, lambda: When.today,  # noqa: PIE807
     lambda: Decimal("0.00"), lambda: defaultdict(list), lambda: Status.OPEN, lambda: PersistentList(["a"]),
-    lambda: [[] for _ in range(3)], lambda: decimal.Decimal(1),
+    lambda: [[] for _ in range(3)], lambda: decimal.Decimal(1), lambda: LIMIT, lambda: list(ROLES), SETTINGS.copy,
+    lambda: dict(SETTINGS), lambda: dict.fromkeys(("sold", "returned"), 0), Point, Money, lambda: time.timezone,
+    lambda: datetime(1970, 1, 1, tzinfo=UTC), (lambda value: lambda: value)(1), lambda: copy.deepcopy(SETTINGS),
+    lambda: {role: [] for role in ROLES}, lambda: "a b".split(), lambda: Path("/srv"),  # noqa: SIM905
 ]  # fmt: skip
-UNPROVEN = [
-    Clocked("Made", (), {}), lambda: time.timezone, lambda: (date if LIMIT else Status).today(),
-    define_interactively("@dataclass\nclass Made:\n def __post_init__(self): self.at = time.time()"),
-    Stamped, time.time, ContextVar("user", default=1).get, partial(uuid4), lambda: int(time.time()), lambda: LIMIT,
-    lambda: [time.time() for _ in "a"], lambda: os.environ.get("USER"), lambda: date.today().year,
-    (lambda value: lambda: value)(1), lambda now=time.time: now(), lambda: __import__("time").time(),
+REFUSED = [
+    uuid4, partial(uuid4), date.today, partial(date.today), datetime.now, lambda: date.today().year, Stamped,
+    lambda: [date.today() for _ in "a"], lambda: str(Token()), count().__next__, time.perf_counter_ns,
+    ContextVar("user").get, Blob, lambda: Collection(Before),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("factory", CONSTANT + UNPROVEN)
-def test_only_code_that_proves_a_default_constant_supplies_it(factory):
-    cls = make_dataclass("Garage", [("value", Any, field(default_factory=factory))], bases=(Persistent,))
-    assert ("value" in add_missing_defaults(cls.__new__(cls), {})) == (factory in CONSTANT)
+def define(monkeypatch, **factories):
+    """Define the class `Garage` with a name and these fields. It replaces any earlier version."""
+    new = [(name, Any, field(default_factory=factory)) for name, factory in factories.items()]
+    cls = make_dataclass("Garage", [("name", str), *new], bases=(Persistent,), eq=False)
+    cls.__module__ = __name__
+    monkeypatch.setitem(globals(), "Garage", cls)
+    return cls
 
 
-@dataclass(eq=False)
-class Account(Persistent):
-    token: Any = field(default_factory=uuid4)
+@pytest.fixture
+def upgrade(monkeypatch):
+    """Return a function that stores garages without their new fields, and returns the database."""
 
-
-@pytest.mark.parametrize("is_for_each", [False, True])
-def test_a_step_that_marks_an_object_stores_its_varying_default(is_for_each):
-    def store_token(target):
-        (target if is_for_each else target.root.account)._p_changed = True
-
-    steps = Steps()
-    (steps.each(1, Account) if is_for_each else steps.once(1))(store_token)
-    with open_database("memory:") as db:
-        db.run(lambda connection: setattr(connection.root, "account", Account.__new__(Account)))
-        db.run(lambda connection: connection.cache.minimize())
-        migrate(db, steps)
+    def store(size=2, **factories):
+        cls = define(monkeypatch, **factories)
         with db.transaction() as connection:
-            token = connection.root.account.token
+            garages = connection.root.garages = Collection(cls, key="name")
+            for number in range(size):
+                garage = cls.__new__(cls)
+                garage.name = f"g{number}"
+                garages.add(garage)
+            connection.root.links = Collection(Before)
+            connection.root.links.add(Before(garages["g0"]))
+            connection.savepoint()
             connection.cache.minimize()
-            assert connection.root.account.token == token
+        return db
+
+    with open_database("memory:") as db:
+        yield store
+
+
+@pytest.mark.parametrize("factory", STANDARD + CONSTANT + REFUSED)
+def test_a_factory_is_refused_on_evidence_and_warns_on_doubt(upgrade, caplog, factory):
+    with upgrade(value=factory).transaction() as connection:
+        for garage in connection.root.garages:
+            if factory in REFUSED:
+                with pytest.raises(AttributeError, match=r"Garage.value.*@steps.each\(N, Garage\)"):
+                    _ = garage.value
+            else:
+                assert pickle.dumps(garage.value) == pickle.dumps(factory())
+    assert ["@steps.each(N, Garage)" in each for each in caplog.messages] == [True] * (factory in CONSTANT)
+
+
+def dump(members, **options):
+    dump_jsonl(members, file := io.StringIO(), **options)
+    return json.loads(file.getvalue().splitlines()[0])
+
+
+def indexed(garages, *, rebuilds=True, **declaration):
+    garages.declare(key="name", **declaration)
+    garages._p_jar.transaction_manager.commit()
+    if rebuilds:
+        garages.rebuild()
+        garages._p_jar.sync()
+    return garages
+
+
+def add_to_index(root):
+    root.others = Collection(Garage, indexes=["value"])
+    root.garages._p_jar.add(root.others)
+    root.others.add(root.garages["g0"])
+    return root.others.find(value="a").count() == 1
+
+
+#: Each path returns whether it sees the value "a".
+READ_PATHS = {
+    "attribute": lambda root: root.garages["g0"].value == "a",
+    "find": lambda root: root.garages.find(value="a").count() == 2,
+    "find None": lambda root: root.garages.find(value=None).count() == 0,
+    "values": lambda root: root.garages.find().values("value") == [{"value": "a"}] * 2,
+    "order": lambda root: root.garages.find().order_by("value").first().value == "a",
+    "aggregate": lambda root: root.garages.find().max("value") == "a",
+    "group": lambda root: root.garages.find().group_by("value").count() == {"a": 2},
+    "path": lambda root: root.links.find().values("name.value") == [{"name.value": "a"}],
+    "dump": lambda root: dump(root.garages)["value"] == "a",
+    "chosen dump": lambda root: dump(root.garages, attributes=["value"])["value"] == "a",
+    "add": add_to_index,
+    **{
+        f"{declaration}, {rebuilds=}": lambda root, declaration=declaration, rebuilds=rebuilds: (
+            indexed(root.garages, rebuilds=rebuilds, **declaration).find(value="a").count() == 2
+        )
+        for declaration in ({"indexes": ["value"]}, {"indexes": [("value", "name")]})
+        for rebuilds in (False, True)
+    },
+    "text": lambda root: indexed(root.garages, text=["value"]).search("a").count() == 2,
+    "unfilled text": lambda root: indexed(root.garages, rebuilds=False, text=["value"]).search("a").count() == 2,
+}
+
+
+@pytest.mark.parametrize("path", READ_PATHS)
+@pytest.mark.parametrize("varies", [False, True])
+def test_every_read_path_gets_the_same_value_or_error(upgrade, path, varies):
+    with upgrade(value=uuid4 if varies else lambda: "a").transaction() as connection:
+        with pytest.raises(AttributeError, match="stored without") if varies else nullcontext():
+            assert READ_PATHS[path](connection.root)
+        connection.abort()
+
+
+@pytest.mark.parametrize("kind", ["indexes", "unique"])
+@pytest.mark.parametrize("varies", [False, True])
+def test_an_index_that_predates_a_field_is_not_trusted(monkeypatch, kind, varies):
+    monkeypatch.setitem(globals(), "Garage", old := type("Garage", (Persistent,), {}))
+    with open_database("memory:") as db, db.transaction() as connection:
+        connection.root.garages = Collection(old, **{kind: ["value"]})
+        connection.root.garages.add(old())
+        connection.transaction_manager.commit()
+        define(monkeypatch, value=uuid4 if varies else lambda: "a")
+        outcome = pytest.raises(AttributeError, match="stored without") if varies else nullcontext()
+        with db.at(db.storage.lastTransaction()) as new, outcome:
+            assert new.root.garages.find(value="a").count() == 1
+
+
+def test_a_refused_field_prevents_no_other_work(upgrade):
+    with upgrade(value=uuid4).transaction() as connection:
+        garages = indexed(connection.root.garages, rebuilds=False, indexes=["value"])
+        garages["g1"].name = "g2"
+        assert dump(garages.find(name="g2"), attributes=["name"]) == {"name": "g2"}
+        load_jsonl(garages, io.StringIO('{"name": "g0", "value": 7}'), update=True)
+        assert garages["g0"].value == 7
+
+
+def test_a_dump_supplies_the_field_of_an_embedded_object():
+    assert dump([{"cell": Nested.__new__(Nested)}])["cell"]["before"]["name"] == "a"
+
+
+def mark(garage):
+    garage._p_changed = True
+
+
+def convert(garage):
+    garage.name = garage.name.upper()
+
+
+def fill(garage):
+    if not hasattr(garage, "day"):
+        garage.day = date(2001, 1, 1)
+
+
+def read(garage):
+    garage.reads = getattr(garage, "reads", 0) + 1
+    assert garage.reads == 1
+    garage.label = str(garage.token)
+
+
+def ignore(garage):
+    pass
+
+
+def index(connection):
+    connection.root.garages.declare(key="name", unique=["token"])
+    connection.root.garages.rebuild()
+
+
+def mark_all(connection):
+    for garage in connection.root.garages:
+        mark(garage)
+
+
+@pytest.mark.parametrize("mode", ["together", "one by one", "after a dry run"])
+@pytest.mark.parametrize(
+    "functions",
+    [
+        (mark,), (mark_all,), (convert,), (mark, ignore), (convert, fill), (mark, fill), (mark_all, fill, ignore),
+        (mark, read, fill), (mark, index, fill), (convert, ignore, fill),
+    ],
+    ids=lambda functions: " ".join(each.__name__ for each in functions),
+)  # fmt: skip
+def test_a_step_stores_no_default_that_a_later_step_might_fill(upgrade, monkeypatch, functions, mode):
+    monkeypatch.setattr(defaults, "BATCH_SIZE", 2)
+    db, steps = upgrade(5, token=uuid4, day=date.today), Steps()
+    for number, function in enumerate(functions):
+        (steps.once(number) if function in (index, mark_all) else steps.each(number, Garage))(function)
+    if mode == "after a dry run":
+        migrate(db, steps, dry_run=True)
+    for to in range(len(functions)) if mode == "one by one" else [None]:
+        migrate(db, steps, to=to)
+    with db.at(db.storage.lastTransaction()) as connection:
+        garages = list(connection.root.garages)
+        assert len({garage.token for garage in garages}) == 5
+        assert [garage.day.year == 2001 for garage in garages] == [fill in functions] * 5
+        assert read not in functions or all(garage.label == str(garage.token) for garage in garages)
+        assert not any("deferred" in state for state in connection.root["raftstorage.migrations"].values())
+
+
+def test_a_step_that_reads_a_field_that_no_step_stores_fails(upgrade):
+    db, steps = upgrade(token=uuid4), Steps()
+    steps.each(1, Garage)(ignore)
+    steps.each(2, Garage)(read)
+    with pytest.raises(StepFailed, match=r"stored without Garage\.token"):
+        migrate(db, steps)
 
 
 @pytest.mark.integration
@@ -292,5 +451,5 @@ with raftstorage.client.open("memory:") as db:
 """
     environment = os.environ | {"PURE_PYTHON": "1"}
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True)
-    assert "AttributeError" in done.stderr
+    assert "stored without Shelf.books" in done.stderr
     assert "C extension" in done.stderr

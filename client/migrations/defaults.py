@@ -1,0 +1,57 @@
+"""Stores the defaults that a load does not supply, such as `uuid4`, in the objects that steps have changed.
+
+A later step may assign such a field wherever it is missing. The objects therefore wait in a tree in the step's
+state until the last pending step has run, or until a step fails because it reads the field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from BTrees.OOBTree import OOBTree
+
+from ..objects import Connection
+from ..objects.records.field_defaults import MissingFieldError, list_refused_fields, store_refused_fields
+from .state import ROOT_KEY, get_state
+
+#: The number of objects that get their deferred defaults in one transaction.
+BATCH_SIZE = 100
+
+
+def store_or_defer_defaults(state: Any, objects: list[Any], *, is_last: bool) -> None:
+    """Give the changed objects their defaults if the step is the last, or else record them in its state."""
+    for obj in objects:
+        if obj._p_changed and is_last:
+            store_refused_fields(obj)
+        elif obj._p_changed and list_refused_fields(obj):
+            state.setdefault("deferred", OOBTree())[obj._p_oid] = obj
+
+
+def store_deferred_defaults(run: Callable[..., Any], only: MissingFieldError | None = None) -> bool:
+    """Store the defaults that finished steps have deferred, or only the field of an error.
+
+    `run` runs one transaction. Returns whether any object has changed.
+    """
+
+    def list_steps(connection: Connection) -> list[int]:
+        states = connection.root().get(ROOT_KEY, {})
+        return [number for number, state in states.items() if state["done"] and "deferred" in state]
+
+    def store_batch(step: int, after: bytes, connection: Connection) -> tuple[bytes | None, bool]:
+        state = get_state(connection, step)
+        batch = dict(islice(state.get("deferred", OOBTree()).items(after, excludemin=True), BATCH_SIZE))
+        if not batch and only is None:
+            state.pop("deferred", None)
+        connection.prefetch(batch.values())
+        return max(batch, default=None), sum(store_refused_fields(obj, only) for obj in batch.values()) > 0
+
+    has_changed, note = False, "migrate: store default values"
+    for step in run(list_steps, note):
+        after = b""
+        while after is not None:
+            after, is_stored = run(partial(store_batch, step, after), note)
+            has_changed |= is_stored
+    return has_changed
