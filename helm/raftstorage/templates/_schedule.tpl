@@ -30,7 +30,7 @@
 {{- $selected := list }}
 {{- range splitList "," $field }}
 {{- if not (regexMatch "^([*?]|[0-9]{1,2}(-[0-9]{1,2})?)(/0*[1-9][0-9]*)?$" .) }}
-{{- fail (printf "cannot read %q in backup.schedule or pack.schedule: write *, a number or a range, with an optional /STEP" .) }}
+{{- fail (printf "cannot read %q in backup.schedule, backup.trial.schedule, pack.schedule or verify.schedule: write *, a number or a range, with an optional /STEP" .) }}
 {{- end }}
 {{- $parts := splitList "/" . }}
 {{- $hasStep := eq (len $parts) 2 }}
@@ -38,7 +38,7 @@
 {{- $start := atoi (first $bounds) }}
 {{- $stop := ternary $highest (atoi (last $bounds)) (and $hasStep (eq (len $bounds) 1)) }}
 {{- if or (lt $start $lowest) (gt $stop $highest) (gt $start $stop) }}
-{{- fail (printf "%q in backup.schedule or pack.schedule is out of range: use rising numbers from %d to %d" . $lowest $highest) }}
+{{- fail (printf "%q in backup.schedule, backup.trial.schedule, pack.schedule or verify.schedule is out of range: use rising numbers from %d to %d" . $lowest $highest) }}
 {{- end }}
 {{- $selected = concat $selected (untilStep $start (int (add1 $stop)) (ternary (atoi (last $parts)) 1 $hasStep)) }}
 {{- end }}
