@@ -64,6 +64,7 @@ def parse_storage_uri(uri: str) -> tuple[str | tuple[str, ...], dict[str, Any], 
     Returns the addresses, the storage options and the descriptions of the ignored parameters. Raises ValueError if
     the URI is invalid, or has a parameter that is not a storage option.
     """
+    uri = uri.strip()  # a value from a file often ends with a newline
     if "://" not in uri:
         return uri if is_embedded(uri) else parse_servers(uri), {}, []
     addresses, query = _split_embedded(uri) if uri.startswith(EMBEDDED_SCHEME) else _split_cluster(uri)
