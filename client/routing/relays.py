@@ -15,6 +15,9 @@ from .retry import OVERLOAD_REASONS, Call
 RELAY_AFTER_SECONDS = 1.0
 #: The pause between searches for a relay doubles within these bounds. For the leader, it stays at the minimum.
 MIN_SEARCH_PAUSE_SECONDS, MAX_SEARCH_PAUSE_SECONDS = 1.0, 30.0
+#: After a client has lost all connections, relays to followers wait until it has reached the leader this long ago.
+#: Other clients have probably lost theirs, too, and their handshakes for the leader come first.
+FOLLOWER_RELAYS_AFTER_SECONDS = 5.0
 #: How often a relayed connection tries the direct path again.
 RETURN_AFTER_SECONDS = 5.0
 #: The maximum number of relays tried per search.
@@ -38,6 +41,40 @@ def has_untried_path(table: ReplicaTable, replica: Replica) -> bool:
     if replica.connected:
         return False
     return not replica.last_error or bool(list_routes(table, replica) and not replica.relay_error)
+
+
+class RelayPriority:
+    """Decides whether a client may search for a relay to a replica now. The leader comes first.
+
+    The other replicas wait only for a search for the leader that has not failed yet, because one of them may be
+    the only node that knows of a new leader.
+    """
+
+    def __init__(self, table: ReplicaTable) -> None:
+        self._table = table
+        self._was_connected = False
+        self._postponed_until = -math.inf
+
+    def update(self, now: float) -> None:
+        """Call this periodically, and whenever a connection or the leader changes."""
+        is_connected = bool(self._table.connected())
+        is_recovering = now < self._postponed_until and self._is_leader_sought()
+        if is_recovering or (self._was_connected and not is_connected):
+            self._postponed_until = now + FOLLOWER_RELAYS_AFTER_SECONDS
+        self._was_connected |= is_connected
+
+    def allows(self, replica: Replica, now: float) -> bool:
+        leader = self._table.leader()
+        if leader is None or replica is leader or replica.address == self._table.leader_address:
+            return True
+        return not self._is_leader_sought() and (now >= self._postponed_until or not leader.connected)
+
+    def _is_leader_sought(self) -> bool:
+        """Return whether the leader is disconnected, and a path to its own address is still being tried."""
+        leader, member = self._table.leader(), self._table.replicas.get(self._table.leader_address)
+        if leader is None or leader.connected or member is None:
+            return False
+        return has_untried_path(self._table, member)
 
 
 class SearchSchedule:

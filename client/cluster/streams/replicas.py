@@ -29,7 +29,7 @@ from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.handshake import Timeline
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body, LargeBody, body_size
-from raftstorage.client.routing.relays import list_routes
+from raftstorage.client.routing.relays import RelayPriority, list_routes
 from raftstorage.client.routing.retry import Call, Flow, Signal, Step, StreamLost
 from raftstorage.client.routing.sites import Site, is_successor, is_unrelated, preserves_history
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
@@ -124,6 +124,7 @@ class Replicas:
         self._checked = checked
         self._runners: dict[FlowRunner, None] = {}  # an ordered set, oldest first
         self._lost_releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)
+        self._relay_priority = RelayPriority(self.table)
         self._closing: set[asyncio.Task[None]] = set()
         self._checker: asyncio.TimerHandle | None = None
         self._started = False  # whether the invalidation queue has its starting tid
@@ -229,6 +230,7 @@ class Replicas:
             environment.dial,
             routes,
             self._lost_releases,
+            self._relay_priority.allows,
         )
         self.connections[address] = connection
         connection.start()
@@ -243,12 +245,25 @@ class Replicas:
                 connection.discount_stall(stall)
         for connection in self.connections.values():
             connection.check(now, is_needed=is_all_silent or connection.replica is leader)
+        self._probe_together(now)
         for connection in self._watcher_connections():
             connection.check(now)
+        self._relay_priority.update(now)
         self._check_leader(now, leader)
         self._check_lag(now)
         self.catch_up.update()  # a replica may have become suspect, or responsive again
         self._checked()
+
+    def _probe_together(self, now: float) -> None:
+        """While relays are in use, probe all silent connections as soon as one is probed.
+
+        A node that hangs also stops the connections that it relays. If an idle connection were probed only when a
+        request moved to it, the time to detect and replace a dead connection would pass twice.
+        """
+        connections = self.connections.values()
+        if any(each.is_probing for each in connections) and any(each.relay for each in self.table.connected()):
+            for connection in connections:
+                connection.probe_if_silent(now)
 
     def _check_leader(self, now: float, leader: Replica | None) -> None:
         """Log once per outage that there is no leader, because a framework may hide the exceptions that say so."""
@@ -659,6 +674,7 @@ class Replicas:
                     self._drop(second.address)
 
     def _notify_changed(self) -> None:
+        self._relay_priority.update(self._loop.time())
         self.catch_up.update()
         self._changed()
         for runner in list(self._runners):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
@@ -74,9 +73,6 @@ _REFUSAL_BY_REASON: dict[int, type[ClusterError]] = {
 }
 REFUSALS = tuple(_REFUSAL_BY_REASON.values())
 
-#: The boilerplate that gRPC puts before the cause of a failed connection attempt.
-_GRPC_ERROR_PREFIX = re.compile(r"^failed to connect to all addresses; last error: [A-Z_]+: ")
-
 
 class Redirect(ClusterError):
     """The node cannot accept the session without a leader. The `members` that it knows may be able to."""
@@ -130,9 +126,10 @@ async def dial(address: str | Route, access: Access | None = None) -> AsyncItera
 class Connection:
     """The session stream to `replica`, with automatic reconnection.
 
-    `routes` lists the routes to a replica through relays. `releases` holds the lost aborts and releases until the
-    next stream to the leader. A client's connections share it, because a load balancer's address may lead to
-    another node by then. Call the methods only on the event loop thread.
+    `routes` lists the routes to a replica through relays, and `may_search` says whether to try them at a given
+    time. `releases` holds the lost aborts and releases until the next stream to the leader. A client's connections
+    share it, because a load balancer's address may lead to another node by then. Call the methods only on the
+    event loop thread.
     """
 
     def __init__(
@@ -144,6 +141,7 @@ class Connection:
         dial: Dial,
         routes: Callable[[Replica], Sequence[Route]] = lambda replica: (),
         releases: deque[Call] | None = None,
+        may_search: Callable[[Replica, float], bool] = lambda replica, now: True,
     ) -> None:
         self.replica = replica
         self.after_tid = b""  # the tid in the latest Hello, or the tid of a rollback since then
@@ -167,7 +165,7 @@ class Connection:
         self._runner: asyncio.Task[None] | None = None
         self._redial_wakeup: asyncio.Future[None] | None = None  # resolved to skip the reconnect backoff
         self._probe_task: asyncio.Task[None] | None = None  # searches for a path with new connections
-        self._routes = routes
+        self._routes, self._may_search = routes, may_search
         self._route: Route | None = None  # the route of the current or next stream; None is the direct path
         self._next_route: Route | None = None  # the route to dial next
         self._found: OpenSession | None = None  # a session that a search has opened, to be used next
@@ -304,19 +302,29 @@ class Connection:
             self.replica.suspect = True
             self._start_search(self._replace_dead_connection())
 
+    @property
+    def is_probing(self) -> bool:
+        """Whether the replica has not answered a probe yet."""
+        return self.replica.connected and self._probe_sent is not None
+
+    def probe_if_silent(self, now: float) -> None:
+        """Probe the replica as if a request were waiting for it."""
+        if self.replica.connected and self._session is not None and self._probe_sent is None:
+            self._probe_if_due(now, is_awaited=True)
+
     def discount_stall(self, seconds: float) -> None:
         """Do not count as the replica's silence the `seconds` in which this process did not read from it."""
         self._last_received += seconds
         if self._probe_sent is not None:
             self._probe_sent += seconds
 
-    def _probe_if_due(self, now: float) -> None:
+    def _probe_if_due(self, now: float, *, is_awaited: bool = False) -> None:
         """Send a probe if the stream is silent or stalled, or a direct stream waits for the replica.
 
         While an answer is overdue, the probe fills whole packets, because the path may drop only those.
         """
         replica = self.replica
-        is_awaited = bool(self._calls) or replica.has_direct_waiter
+        is_awaited = is_awaited or bool(self._calls) or replica.has_direct_waiter
         is_silent = now - self._last_received > (PROBE_AFTER_SECONDS if is_awaited else PROBE_IDLE_SECONDS)
         is_blocked = replica.has_direct_waiter and now - self._direct_probe_at > PROBE_AFTER_SECONDS
         if is_silent or is_blocked or self._is_send_stalled:
@@ -332,7 +340,7 @@ class Connection:
             return
         if self.replica.connected:
             self._start_search(self._find_direct_path())
-        elif self._route is None and self._routes(self.replica):
+        elif self._route is None and self._routes(self.replica) and self._may_search(self.replica, now):
             self._start_search(self._find_relay())
 
     def _start_search(self, search: Coroutine[Any, Any, None]) -> None:
@@ -665,7 +673,7 @@ def _check_database(address: str, hello: pb.Hello, welcome: pb.Welcome) -> None:
 def _describe_cause(error: BaseException, address: str) -> str:
     """Return why a stream failed, without the address, which the caller's message already includes."""
     if isinstance(error, grpc.aio.AioRpcError) and error.details():
-        return _GRPC_ERROR_PREFIX.sub("", error.details() or "").removeprefix(f"{address}: ")
+        return (error.details() or "").removeprefix(f"{address}: ")
     return _summarize_error(error).removeprefix(address).lstrip(": ")
 
 
