@@ -11,8 +11,8 @@ import typer
 from raftstorage.ops.catalog import COMMANDS, EXAMPLES, SECTIONS
 from typer.core import TyperGroup
 
-# Use the system resolver, so that mDNS and NIS names work too. gRPC reads this variable on its first call.
-os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
+# Commands explain failed connections themselves, so grpcio's log would only repeat them. It reads this on import.
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 #: Help is wrapped to the terminal's width, but to no more than this many columns.
 MAX_HELP_COLUMNS = 110

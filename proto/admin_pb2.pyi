@@ -773,13 +773,15 @@ class IdentifyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class IdentifyReply(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "instance", "empty")
+    __slots__ = ("cluster_id", "node_id", "instance", "empty", "address")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node_id: int
     instance: str
     empty: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., instance: _Optional[str] = ..., empty: _Optional[bool] = ...) -> None: ...
+    address: str
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., instance: _Optional[str] = ..., empty: _Optional[bool] = ..., address: _Optional[str] = ...) -> None: ...

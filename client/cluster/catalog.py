@@ -21,16 +21,18 @@ from raftstorage.proto.addresses import parse_location
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
 from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
+from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.transport.tls import Access
-from raftstorage.proto.util.event_loop import call_outside_loop
+from raftstorage.proto.util.event_loop import run_coroutine
 
 if TYPE_CHECKING:
     from .cluster import Cluster
 
-#: How long one node may take to respond before the next node is tried.
+#: How long one node may take to respond before the next node is tried. The limit grows by the time that the call
+#: has already waited, so that a slow node can use the whole timeout.
 ATTEMPT_TIMEOUT_SECONDS = 5.0
-#: The pause after all nodes have been tried, such as during an election.
-RETRY_SECONDS = 0.1
+#: The pause after all nodes have been tried, such as during an election. It doubles within these bounds.
+RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 0.8
 _TOO_OLD_FOR_QUOTAS = (
     grpc.StatusCode.UNIMPLEMENTED,
     "a member of the cluster is too old for quotas: upgrade all nodes",
@@ -117,7 +119,7 @@ class Catalog:
 
     def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> pb.DatabasesReply:
         work = self._call_any_node(method, request, is_change=is_change, has_quota=has_quota)
-        return call_outside_loop(lambda: asyncio.run(work))
+        return run_coroutine(work)
 
     async def _call_any_node(
         self, method: str, request: Any, *, is_change: bool, has_quota: bool
@@ -127,11 +129,15 @@ class Catalog:
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         may_have_changed = was_denied = False
         leaders: dict[str, ReportedMember] = {}  # by advertised address
+        pause = RETRY_SECONDS
         while True:
             tried: set[str] = set()
             while untried := {a: leaders.get(a) for a in (*leaders, *self._addresses) if a not in tried}:
-                timeout = min(ATTEMPT_TIMEOUT_SECONDS, max(RETRY_SECONDS, deadline - time.monotonic()))
-                if (channel := await _connect(untried, access, timeout, errors)) is None:
+                left = deadline - time.monotonic()
+                timeout = min(ATTEMPT_TIMEOUT_SECONDS + self._timeout - left, max(RETRY_SECONDS, left))
+                channel, failures = await _connect(untried, access, timeout)
+                errors |= {address: (error.code(), error.details() or "") for address, error in failures.items()}
+                if channel is None:
                     break
                 address, was_sent = channel.address, False
                 tried.add(address)
@@ -148,6 +154,7 @@ class Catalog:
                         return reply
                 except grpc.aio.AioRpcError as error:
                     code, details = errors[address] = error.code(), error.details() or ""
+                    was_sent &= not isinstance(error, NotSent)
                 if was_sent:
                     _raise_if_refused(address, code, details)
                     may_have_changed |= is_change and code is not grpc.StatusCode.FAILED_PRECONDITION
@@ -167,7 +174,8 @@ class Catalog:
             if is_late:
                 raise ClientDisconnected(f"no leader was found ({reasons})")
             was_denied = is_denied
-            await asyncio.sleep(RETRY_SECONDS)
+            await asyncio.sleep(min(pause, deadline - time.monotonic()))
+            pause = min(2 * pause, MAX_RETRY_SECONDS)
 
     def _find_leader(self, reply: pb.MembersReply, address: str) -> dict[str, ReportedMember]:
         """Return by its address the leader that the node at `address` has reported, unless it is that node."""
@@ -200,19 +208,13 @@ def list_all_databases(
 
 
 async def _connect(
-    targets: Mapping[str, ReportedMember | None],
-    access: Access | None,
-    seconds: float,
-    errors: dict[str, tuple[grpc.StatusCode, str]],
-) -> AdminChannel | None:
-    """Return a channel to the first of the `targets` that responds, or None. Adds the failures to `errors`."""
+    targets: Mapping[str, ReportedMember | None], access: Access | None, seconds: float
+) -> tuple[AdminChannel | None, dict[str, grpc.aio.AioRpcError]]:
+    """Return a channel to the first of the `targets` that responds, or None, and by address the failures."""
     failures: dict[str, grpc.aio.AioRpcError] = {}
-    try:
-        return await open_admin_channel(targets, access, seconds, failures)
-    except grpc.aio.AioRpcError:
-        return None
-    finally:
-        errors |= {address: (error.code(), error.details() or "") for address, error in failures.items()}
+    with suppress(grpc.aio.AioRpcError):
+        return await open_admin_channel(targets, access, seconds, failures, is_retried=True), failures
+    return None, failures
 
 
 def _raise_if_refused(address: str, code: grpc.StatusCode, details: str) -> None:

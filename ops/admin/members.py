@@ -17,12 +17,17 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.admin_channels import WRONG_NODE
+from raftstorage.proto.transport.errors import NotSent
 from rich.console import Console
 from rich.table import Table
 
-POLL_SECONDS = 0.2
-#: How long a leader may take for a read, before the command looks for another leader.
-MAX_READ_SECONDS = 5.0
+#: The pause between two searches for the leader. It doubles within these bounds.
+POLL_SECONDS, MAX_POLL_SECONDS = 0.2, 0.8
+#: How long a search waits for silent nodes before it goes on with the others.
+SILENT_NODE_SECONDS = 2.0
+#: The first time limit of a read, after which it is repeated on a new connection. The limit doubles each time that
+#: it has passed, so that a slow leader can use the whole timeout of the command.
+FIRST_READ_SECONDS = 5.0
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 #: Part of a follower's refusal of a change, in all releases.
 _NOT_LEADER = "is not the leader"
@@ -46,14 +51,21 @@ class NoLeader(CommandError):
     """No leader was found through the given addresses."""
 
 
+def _choose_read_seconds(deadline: float, timeout: float) -> float:
+    """Return the time limit for a read that starts now: it grows with the time that the command has waited."""
+    left = deadline - time.monotonic()
+    return min(FIRST_READ_SECONDS + timeout - left, max(left, min(timeout, SILENT_NODE_SECONDS), POLL_SECONDS))
+
+
 def _find_leader(client: StatusClient, deadline: float, timeout: float) -> tuple[str, int]:
     """Return the address and id of a node that calls itself the leader. The client keeps its connection to it.
 
     `timeout` is the command's whole time limit. Raises NoLeader after `deadline`. Raises CommandError if the nodes
     belong to different clusters, or all of them deny access.
     """
-    denied, seconds = False, min(2.0, max(POLL_SECONDS, timeout))
+    denied, pause = False, POLL_SECONDS
     while True:
+        seconds = _choose_read_seconds(deadline, timeout)
         statuses = client.query(seconds)
         _require_one_cluster(statuses)
         before, denied = denied, all(status.denied for status in statuses)
@@ -70,7 +82,9 @@ def _find_leader(client: StatusClient, deadline: float, timeout: float) -> tuple
             reasons = "; ".join(f"{s.address}: {s.error or _describe_known_leader(s)}" for s in statuses)
             raise NoLeader(f"no leader was found ({reasons})")
         client.disconnect([each.address for each in (*statuses, *reported)])
-        time.sleep(POLL_SECONDS)  # poll, because nodes do not notify commands of elections
+        if not any(status.is_pending for status in statuses):  # otherwise the query itself has waited
+            time.sleep(pause)  # poll, because nodes do not notify commands of elections
+            pause = min(2 * pause, MAX_POLL_SECONDS)
 
 
 def _reject_stranger(client: StatusClient, status: NodeStatus, clusters: Container[str]) -> NodeStatus:
@@ -104,23 +118,25 @@ def call_leader(
     Raises CommandError if the leader rejects the request or does not respond.
 
     A `read_only` call follows a read barrier, so that a deposed leader cannot answer it. It is retried on the next
-    leader until `timeout` seconds have passed. A change is sent to a leader only once, because it may already
+    leader until `timeout` seconds have passed. A change reaches a leader only once, because it may already
     have been applied and then reverted by another operator.
     """
     deadline = time.monotonic() + timeout
     while True:
-        with StatusClient(addresses) as client:
+        with StatusClient(addresses, poll_seconds=SILENT_NODE_SECONDS) as client:
             leader, leader_id = _find_leader(client, deadline, timeout)
             try:
                 if read_only:
-                    return _read_after_barrier(client, leader, leader_id, method, request, timeout)
+                    seconds = _choose_read_seconds(deadline, timeout)
+                    return _read_after_barrier(client, leader, leader_id, method, request, seconds)
                 return _send_change(client, leader, method, request, timeout)
             except grpc.aio.AioRpcError as error:
                 code, details = error.code(), error.details()
+                is_repeatable = read_only or isinstance(error, NotSent)
         if code in REJECTION_CODES:
             raise CommandError(f"refused: {details}")
         description = f"{leader}: {code.name}: {details}"
-        if not read_only:
+        if not is_repeatable:
             raise CommandError(f"{description}; check `raftstorage member list` before retrying")
         if code not in _RETRYABLE_CODES or time.monotonic() > deadline:
             raise CommandError(description)
@@ -139,14 +155,13 @@ def _send_change(client: StatusClient, leader: str, method: str, request: Any, t
 
 
 def _read_after_barrier(
-    client: StatusClient, leader: str, leader_id: int, method: str, request: Any, timeout: float
+    client: StatusClient, leader: str, leader_id: int, method: str, request: Any, seconds: float
 ) -> Any:
     """Call a method once a majority has confirmed that the leader has every commit. Raises AioRpcError."""
 
     def is_from_leader(reply: Any) -> bool:
         return bool(reply.node_id == leader_id)
 
-    seconds = min(timeout, MAX_READ_SECONDS)
     try:
         client.read_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), seconds, is_from_leader)
     except grpc.aio.AioRpcError as error:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -24,12 +23,13 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import is_embedded
 from raftstorage.proto.databases import is_default_name
-from raftstorage.proto.transport.admin_channels import WRONG_NODE, AdminChannel, ReportedMember, open_admin_channel
+from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import (
     ACCESS_DENIED_CODES,
     CommandAccess,
     resolve_access,
 )
+from raftstorage.proto.transport.errors import NotSent, WrongNode
 from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import call_outside_loop
 
@@ -38,13 +38,10 @@ STATUS_TIMEOUT_SECONDS = 2.0
 
 NO_PATH = "UNAVAILABLE: its address does not lead to it from this machine, and no node relays to it"
 
-#: How soon `wait` connects again to a node that refused the connection.
-RECONNECT_SECONDS = 0.05
+#: The pause before `wait` connects again to a node that refused the connection. It doubles within these bounds.
+MIN_RECONNECT_SECONDS, MAX_RECONNECT_SECONDS = 0.05, 0.2
 #: How many more connections a poll opens to a given address, while the nodes that it has reached show no quorum.
 MAX_RESAMPLES = 8
-
-#: Matches the boilerplate before the operating system's error message.
-_PREAMBLE = re.compile(r"^failed to connect to all addresses; last error: UNKNOWN: (\S+:\d+: )?")
 
 T = TypeVar("T")
 Query = Callable[[Sequence[str]], list[NodeStatus]]
@@ -55,9 +52,18 @@ class StatusClient:
 
     Use it as a context manager. `access` selects the credentials; see `CommandAccess`. `database` is the database
     that a status describes. If it is empty, the nodes choose the default database.
+
+    A caller that polls until it has an answer sets `poll_seconds`. A query then waits no longer than that, and
+    does not repeat refused connections. A slow node's call continues, and a later query gets its result.
     """
 
-    def __init__(self, addresses: Sequence[str], access: CommandAccess = None, database: str = "") -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        access: CommandAccess = None,
+        database: str = "",
+        poll_seconds: float | None = None,
+    ) -> None:
         #: The members that the nodes have reported, by advertised address.
         self.members: dict[str, ReportedMember] = {}
         #: The addresses whose latest channel uses a relay.
@@ -68,6 +74,8 @@ class StatusClient:
         self._access = access
         self._addresses = dict.fromkeys(addresses)
         self._channels: dict[str, AdminChannel] = {}
+        self._poll_seconds = poll_seconds
+        self._calls: dict[str, asyncio.Task[Any]] = {}  # the calls whose result has not been returned yet
         self._runner: asyncio.Runner | None = None  # its loop runs only during a call
         self._lock = threading.Lock()
 
@@ -85,12 +93,20 @@ class StatusClient:
         with self._lock:
             runner, self._runner = self._runner, None
             if runner is not None:
-                call_outside_loop(partial(runner.run, self._close_channels(list(self._channels))))
+                call_outside_loop(partial(runner.run, self._close_all()))
                 call_outside_loop(runner.close)
 
+    async def _close_all(self) -> None:
+        for task in self._calls.values():
+            task.cancel()
+        await asyncio.gather(*self._calls.values(), return_exceptions=True)
+        self._calls.clear()
+        await self._close_channels(list(self._channels))
+
     def disconnect(self, addresses: Sequence[str]) -> None:
-        """Close the connections to `addresses`. A load balancer may send the next connection to another node."""
-        self._run(self._close_channels(addresses))
+        """Close the idle connections to those `addresses` at which the next connection may reach another node."""
+        idle = [each for each in addresses if each in self._channels and each not in self._calls]
+        self._run(self._close_channels([each for each in idle if self._channels[each].may_be_shared]))
 
     async def _close_channels(self, addresses: Sequence[str]) -> None:
         for address in addresses:
@@ -145,7 +161,8 @@ class StatusClient:
         unrouted = [address for address in targets if not self._has_relays(address) or address in self._channels]
         found = ask(targets)
         self.members |= _list_members([each for each in found.values() if each.address not in self.relayed])
-        found |= ask([a for a in unrouted if not (found[a].reply or found[a].denied) and self._has_relays(a)])
+        failed = [a for a in unrouted if not (found[a].reply or found[a].denied or found[a].is_pending)]
+        found |= ask([address for address in failed if self._has_relays(address)])
         statuses = list(found.values())
         if addresses is None and not is_default_name(self._database):
             _require_database(statuses, self._database)
@@ -163,19 +180,32 @@ class StatusClient:
         async def call_all() -> dict[str, Any]:
             nodes = list(dict.fromkeys(addresses))
             until = time.monotonic() + (timeout if wait else 0.0)
-            calls = (self._call_node(each, access, method, request, timeout, until) for each in nodes)
-            return dict(zip(nodes, await asyncio.gather(*calls), strict=True))
+            for each in nodes:
+                if each not in self._calls:
+                    call = self._call_node(each, access, method, request, timeout, until)
+                    self._calls[each] = asyncio.create_task(call)
+            if nodes:
+                await asyncio.wait([self._calls[each] for each in nodes], timeout=self._poll_seconds)
+            return {each: self._take_result(each) for each in nodes}
 
         return self._run(call_all())
+
+    def _take_result(self, address: str) -> Any:
+        if self._calls[address].done():
+            return self._calls.pop(address).result()
+        return NodeStatus(
+            address, None, "DEADLINE_EXCEEDED: no response yet: the node is slow or hangs", is_pending=True
+        )
 
     async def _call_node(
         self, address: str, access: Access | None, method: str, request: Any, seconds: float, retry_until: float
     ) -> Any:
+        pause, is_retried = MIN_RECONNECT_SECONDS, self._poll_seconds is not None or time.monotonic() < retry_until
         while True:
             was_open = address in self._channels
             try:
                 if not was_open:
-                    self._channels[address] = await self._connect(address, access, seconds)
+                    self._channels[address] = await self._connect(address, access, seconds, is_retried)
                     if self._channels[address].is_relayed:
                         self.relayed.add(address)
                 if method == "Status":
@@ -194,19 +224,20 @@ class StatusClient:
                     continue
                 if not is_lost or time.monotonic() >= retry_until:
                     return error_status(error, address)
-            await asyncio.sleep(RECONNECT_SECONDS)
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, MAX_RECONNECT_SECONDS)
 
-    async def _connect(self, address: str, access: Access | None, seconds: float) -> AdminChannel:
+    async def _connect(
+        self, address: str, access: Access | None, seconds: float, is_retried: bool
+    ) -> AdminChannel:
         self.relayed.discard(address)
         self.misdirected.discard(address)
-        try:
-            return await open_admin_channel({address: self.members.get(address)}, access, seconds)
-        except grpc.aio.AioRpcError as error:
-            if not (error.details() or "").endswith(WRONG_NODE):
-                raise
+        connect = partial(open_admin_channel, access=access, step_seconds=seconds, is_retried=is_retried)
+        with suppress(WrongNode):
+            return await connect({address: self.members.get(address)})
         # No path leads to the member, so let the query show what is at its address.
         self.misdirected.add(address)
-        return await open_admin_channel({address: None}, access, seconds)
+        return await connect({address: None})
 
 
 def _list_members(statuses: Sequence[NodeStatus]) -> dict[str, ReportedMember]:
@@ -357,5 +388,5 @@ def find_unqueried_members(statuses: Sequence[NodeStatus], *, leaders: bool = Fa
 
 
 def error_status(error: grpc.aio.AioRpcError, address: str) -> NodeStatus:
-    code, reason = error.code(), _PREAMBLE.sub("", error.details() or "")
+    code, reason = error.code(), error.reason if isinstance(error, NotSent) else error.details() or ""
     return NodeStatus(address, None, f"{code.name}: {reason}", code in ACCESS_DENIED_CODES)

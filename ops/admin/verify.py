@@ -20,12 +20,12 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import CommandAccess, resolve_access
-from raftstorage.proto.transport.client_calls import rpc_error
+from raftstorage.proto.transport.errors import rpc_error
 from raftstorage.proto.transport.tls import Access
 
 #: The delay before retrying a node that lags or is packing.
 RETRY_SECONDS = 0.5
-#: A node that does not respond within this time is considered unreachable.
+#: A node that sends no byte within this time is considered unreachable.
 UNREACHABLE_SECONDS = 3.0
 #: When a progress report is this late and the node responds on a new connection, the old connection is replaced.
 OVERDUE_SECONDS = 4.0
@@ -127,11 +127,13 @@ def _verify_nodes(
     credentials = resolve_access(access)
 
     async def verify_all() -> None:
-        done = asyncio.gather(*(_verify_node(node, request, timeout, credentials) for node in nodes))
-        while not done.done():
-            await asyncio.wait({done}, timeout=PROGRESS_SECONDS)
+        tasks = [asyncio.create_task(_verify_node(node, request, timeout, credentials)) for node in nodes]
+        while tasks:  # after Ctrl-C, `asyncio.run` cancels the tasks and waits for them
+            done, pending = await asyncio.wait(tasks, timeout=PROGRESS_SECONDS)
+            tasks = list(pending)
+            for task in done:
+                task.result()
             progress(nodes)
-        await done
 
     asyncio.run(verify_all())
     return VerifyResult(request.tid, nodes, _compare_digests(nodes))
@@ -159,7 +161,7 @@ async def _verify_node(node: NodeResult, request: pb.VerifyRequest, seconds: flo
         while True:
             try:
                 if channel is None:
-                    channel = await _connect(node, access)
+                    channel = await _connect(node, access, seconds, is_retried=has_responded)
                     await resources.enter_async_context(channel.resources)
                 if not has_responded:
                     has_responded, deadline = True, time.monotonic() + seconds
@@ -187,8 +189,11 @@ async def _verify_node(node: NodeResult, request: pb.VerifyRequest, seconds: flo
             await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _connect(node: NodeResult, access: Access | None) -> AdminChannel:
-    return await open_admin_channel({node.address: node.member}, access, UNREACHABLE_SECONDS)
+async def _connect(node: NodeResult, access: Access | None, seconds: float, *, is_retried: bool) -> AdminChannel:
+    targets = {node.address: node.member}
+    return await open_admin_channel(
+        targets, access, UNREACHABLE_SECONDS, call_seconds=seconds, is_retried=is_retried
+    )
 
 
 async def _read_report(
@@ -211,7 +216,7 @@ async def _read_report(
         await asyncio.sleep(overdue)
         while True:
             with suppress(grpc.aio.AioRpcError):
-                await (await _connect(node, access)).resources.aclose()
+                await (await _connect(node, access, seconds, is_retried=True)).resources.aclose()
                 break
             await asyncio.sleep(RETRY_SECONDS)
         await asyncio.sleep(STALL_GRACE_SECONDS)

@@ -1,7 +1,7 @@
-"""Connects a command to the Admin service of a node, directly or through a relay.
+"""Connects a command to the Admin service of a node, on a grpcio channel, directly or through a relay.
 
-The command keeps the connection on which the node identified itself, because the next connection to the same
-address may reach another node.
+The dialer chooses the path. The channel is confined to the connection on which the node identified itself, because
+the next connection to the same address may reach another node.
 
 A path counts only if the node at its end is the member that was reported. In the caller's network, a member's
 address may lead to another cluster, which may even have the same id.
@@ -9,28 +9,44 @@ address may lead to another cluster, which may even have the same id.
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+import socket
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto.addresses import UNIX_PREFIX
 
-from .channels import CONNECT_FAILED, open_channel
-from .client_calls import rpc_error
-from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, dial_first
+from . import dialing
+from .calls import configure_socket
+from .channels import Limits, dial_route, explain_closed_connection, find_candidates, open_channel, open_relay
+from .client_calls import ClosedEarly, choose_error
+from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
+from .errors import ConnectFailed, NotSent, WrongHostName, WrongNode, rpc_error
+from .grpcio_channels import GrpcioChannel, open_grpcio_channel
 from .relay import Route
-from .tls import Access
+from .tls import Access, TlsError
 
 #: The end of the error for a member's address at which another node responds.
 WRONG_NODE = "leads to another node from here"
+#: A slow node gets at most three copies of a call. The second and the third start together, so that a round-robin
+#: proxy sends them to different backends. See `DOUBLING_OVERLAPS` for the notation.
+CALL_OVERLAPS = (1, 0)
+#: Connections overlap like calls. If no byte has arrived after 1.75 s, the node probably hangs, and four more
+#: attempts follow. If a load balancer chooses at random among three backends, all seven attempts reach the same
+#: backend in one of 2,187 dials.
+CONNECTION_OVERLAPS = (*CALL_OVERLAPS, 6, 0, 0, 0)
+#: A read's deadline exceeds its time limit by this much, because the limit does not count time in which this
+#: process could not run. The deadline ends the copies of the call that nobody waits for.
+DEADLINE_MARGIN_SECONDS = 30.0
 #: A status that comes from a proxy or from a broken connection, and so does not show that a node runs.
 _NO_NODE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-#: Part of the `ssl` module's error for a certificate of another host name or IP address. A command reports that as
-#: a denial. Sessions and peers retry it instead, because an outdated DNS answer may be the cause.
-_WRONG_NAME = "mismatch, certificate is not valid for"
 
 
 class ReportedMember(NamedTuple):
@@ -52,19 +68,24 @@ class ReportedMember(NamedTuple):
         )
 
 
-class AdminChannel(NamedTuple):
-    """An open connection to the node at `address`. The owner must exit `resources`, which closes it.
+class AdminChannel:
+    """A channel to the node at `address`. The owner must exit `resources`, which closes it.
 
     The calls of `stub` are coroutines, and raise grpc.aio.AioRpcError.
     """
 
-    address: str
-    stub: Any
-    is_open: Callable[[], bool]
-    is_relayed: bool
-    #: The address was not known to be a member's own, so it may be a load balancer's.
-    may_be_shared: bool
-    resources: AsyncExitStack
+    def __init__(self, path: str | Route, channel: GrpcioChannel) -> None:
+        self.address = _address_of(path)
+        self.is_relayed = isinstance(path, Route)
+        self.stub: Any = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+        self.resources = AsyncExitStack()
+        #: The address is not known to be a member's own, so it may be a load balancer's.
+        self.may_be_shared = True
+        self._channel = channel
+        self._overlap_seconds = 0.0
+
+    def is_open(self) -> bool:
+        return self._channel.is_open
 
     async def read(
         self, method: str, request: Any, seconds: float, accepts: Callable[[Any], bool] = lambda reply: True
@@ -74,21 +95,34 @@ class AdminChannel(NamedTuple):
         A gRPC proxy chooses a backend for each call, so calls to a shared address overlap as connections do, and
         a call is repeated if its backend could not serve it.
         """
+        start_call = partial(getattr(self.stub, method), request, timeout=seconds + DEADLINE_MARGIN_SECONDS)
+        return await self.read_first(start_call, seconds, accepts)
+
+    async def read_first(
+        self, start_call: Callable[[], Awaitable[Any]], seconds: float, accepts: Callable[[Any], bool]
+    ) -> Any:
+        """Like `read`, for the calls that `start_call` makes."""
 
         async def call(attempt: Attempt[str, Any]) -> Any:
-            attempt.start_step(seconds, 0.0 if self.may_be_shared else math.inf)
-            if not accepts(reply := await getattr(self.stub, method)(request)):
+            attempt.start_step(seconds, self._overlap_seconds if self.may_be_shared else math.inf)
+            started = time.monotonic()
+            if not accepts(reply := await start_call()):
                 raise _OtherNode
+            self._overlap_seconds = 2 * (time.monotonic() - started)  # a slow node gets no copies of later calls
             return reply
 
         def may_differ(error: Exception) -> bool:
-            return isinstance(error, _OtherNode) or (self.may_be_shared and _is_unserved(error))
+            return self.may_be_shared and self.is_open() and (isinstance(error, _OtherNode) or _is_unserved(error))
 
         failures: dict[str, Exception] = {}
         with suppress(NoConnection):
-            return (await dial_first(lambda: [self.address], call, failures, may_differ=may_differ)).result
+            ways = [self.address]
+            return (
+                await dial_first(ways.copy, call, failures, may_differ=may_differ, overlaps=CALL_OVERLAPS)
+            ).result
         if isinstance(error := failures[self.address], TimeoutError):
-            raise rpc_error("the node did not respond in time", grpc.StatusCode.DEADLINE_EXCEEDED)
+            reason = f"the node is slow: it accepted the connection, but did not respond in {seconds:.3g} s"
+            raise rpc_error(reason, grpc.StatusCode.DEADLINE_EXCEEDED)
         raise rpc_error("another node has responded") if isinstance(error, _OtherNode) else _as_rpc_error(error)
 
 
@@ -101,45 +135,137 @@ async def open_admin_channel(
     access: Access | None,
     step_seconds: float = CONNECT_TIMEOUT_SECONDS,
     errors: dict[str, grpc.aio.AioRpcError] | None = None,
+    *,
+    call_seconds: float = 0.0,
+    is_retried: bool = False,
 ) -> AdminChannel:
     """Connect to the first of the `targets` that responds. Earlier targets are preferred.
 
-    `targets` maps each address to the member that must be there, or to None if any node will do. `errors` receives
-    by address why a direct connection has failed. If all targets fail, raises the error of the first target.
+    Args:
+        targets: Maps each address to the member that must be there, or to None if any node will do.
+        access: The credentials, or None for plain text.
+        step_seconds: The time limit of each step until the server's first byte.
+        errors: Receives by address why a direct connection has failed.
+        call_seconds: How long the node may then take to identify itself, if that is longer than `step_seconds`.
+        is_retried: The caller dials again after a failure. Otherwise a connection that was refused or closed is
+            repeated here, unless its address is a member's own.
+
+    Raises:
+        grpc.aio.AioRpcError: All targets have failed. This is the error of the first target.
     """
+    limits = Limits(step_seconds, step_seconds, redial_seconds=0.0, overlaps=CONNECTION_OVERLAPS)
+    repeatable: list[Exception] = []
 
-    async def identify(attempt: Attempt[str | Route, Any]) -> Any:
+    async def connect(attempt: Attempt[str | Route, AdminChannel]) -> AdminChannel:
         attempt.start_nested_dial()
-        opening = open_channel(attempt.way, access, dns_timeout=step_seconds, step_seconds=step_seconds)
-        channel = await attempt.resources.enter_async_context(opening)
-        stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
-        attempt.start_step(step_seconds)  # a proxy that speaks HTTP/2 answers for a hung backend until this step
-        member = targets[_address_of(attempt.way)]
+        path, member = attempt.way, targets[_address_of(attempt.way)]
         try:
-            await _check_identity(stub, member)
-        except grpc.aio.AioRpcError as error:
-            if member is None and _is_unserved(error):
-                backend_errors.append(error)
+            handshake = await _start_handshake(path, access, limits, attempt.resources)
+            return await _identify(handshake, path, member, access, max(step_seconds, call_seconds))
+        except ConnectFailed as error:
+            if not is_retried and (member is None or isinstance(path, Route)):
+                repeatable.append(error)
             raise
-        return stub, channel.is_open
 
-    backend_errors: list[Exception] = []  # errors of a proxy's backend; the next call may reach another backend
     paths: list[str | Route] = [*targets]
     for address, member in targets.items():
         paths += [] if member is None else [Route(relay, member.node_id, address) for relay in member.relays]
     failures: dict[str | Route, Exception] = {}
     won = None
     with suppress(NoConnection):
-        won = await dial_first(lambda: paths, identify, failures, may_differ=backend_errors.__contains__)
+        won = await dial_first(lambda: paths, connect, failures, may_differ=repeatable.__contains__)
     errors = {} if errors is None else errors
     errors |= {address: _as_rpc_error(failures[address]) for address in targets if address in failures}
     if won is None:
         raise errors[next(iter(targets))]
-    address = _address_of(won.way)
-    stub, is_open = won.result
-    return AdminChannel(
-        address, stub, is_open, isinstance(won.way, Route), targets[address] is None, won.resources
-    )
+    won.result.resources = won.resources
+    return won.result
+
+
+class _Handshake(NamedTuple):
+    """A channel on which a server has sent its first bytes, and the Identify call that made grpcio connect."""
+
+    channel: GrpcioChannel
+    identify: asyncio.Task[Any]
+
+
+async def _start_handshake(
+    path: str | Route, access: Access | None, limits: Limits, resources: AsyncExitStack
+) -> _Handshake:
+    """Return the first connection on `path` on which a server responds, and register it with `resources`."""
+    address = _address_of(path)
+
+    async def wait_for_server(attempt: Attempt[Any, _Handshake], sock: socket.socket) -> _Handshake:
+        authority = "localhost" if address.startswith(UNIX_PREFIX) else address
+        channel = await attempt.resources.enter_async_context(open_grpcio_channel(sock, authority, access))
+        attempt.start_step(limits.step_seconds)
+        identify = asyncio.create_task(AdminChannel(path, channel).stub.Identify(admin_pb2.IdentifyRequest()))
+        tasks = [identify, asyncio.create_task(channel.responded.wait())]
+        attempt.resources.push_async_callback(_cancel_tasks, tasks)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if not channel.responded.is_set():
+            raise ClosedEarly(is_after_tls=False)
+        return _Handshake(channel, identify)
+
+    async def dial_directly(attempt: Attempt[SocketAddress, _Handshake]) -> _Handshake:
+        attempt.start_step(limits.step_seconds)
+        sock = attempt.resources.enter_context(await dialing.dial(attempt.way))
+        configure_socket(sock)
+        return await wait_for_server(attempt, sock)
+
+    won: Attempt[Any, _Handshake]
+    if isinstance(path, Route):
+        relayed = resources.enter_context(
+            (await resources.enter_async_context(open_relay(path, access, limits)))[0]
+        )
+        won = await dial_route(path, lambda attempt: wait_for_server(attempt, relayed))
+    else:
+        if access is not None:
+            access.material()  # report unusable files even if no server is reachable
+        candidates = await find_candidates(address, limits.dns_seconds)
+        failures: dict[SocketAddress, Exception] = {}
+        try:
+            won = await dial_first(candidates, dial_directly, failures, overlaps=limits.overlaps)
+        except NoConnection:
+            if isinstance(error := choose_error(failures), ClosedEarly):
+                error = await explain_closed_connection(address, candidates(), access)
+            raise error from None
+    await resources.enter_async_context(won.resources)
+    return won.result
+
+
+async def _cancel_tasks(tasks: Sequence[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _identify(
+    handshake: _Handshake, path: str | Route, member: ReportedMember | None, access: Access | None, seconds: float
+) -> AdminChannel:
+    """Complete the handshake, and check that the node is `member`, if that is given."""
+    channel, started = AdminChannel(path, handshake.channel), [handshake.identify]
+    channel.may_be_shared = member is None
+
+    def start_call() -> Any:
+        if started:
+            return started.pop()
+        return channel.stub.Identify(admin_pb2.IdentifyRequest(), timeout=seconds + DEADLINE_MARGIN_SECONDS)
+
+    try:
+        reply = await channel.read_first(start_call, seconds, lambda reply: True)
+    except NotSent as error:
+        # grpcio has no typed errors for a failed TLS handshake, so find the cause with a session's transport.
+        async with open_channel(path, access, dns_timeout=seconds, step_seconds=seconds):
+            raise ConnectFailed(f"the handshake failed: {error.__cause__}") from error
+    except grpc.aio.AioRpcError as error:
+        if member is None and not (_is_unserved(error) or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
+            return channel  # a node has responded, and the command's own call will show whether it is served
+        raise
+    if member is not None and not member.matches(reply):
+        raise WrongNode(f"the address of node {member.node_id} {WRONG_NODE}")
+    channel.may_be_shared &= reply.address != path
+    return channel
 
 
 def _address_of(path: str | Route) -> str:
@@ -151,23 +277,13 @@ def _is_unserved(error: Exception) -> bool:
     return isinstance(error, grpc.aio.AioRpcError) and error.code() in _NO_NODE_CODES
 
 
-async def _check_identity(stub: Any, member: ReportedMember | None) -> None:
-    try:
-        reply = await stub.Identify(admin_pb2.IdentifyRequest())
-    except grpc.aio.AioRpcError as error:
-        if member is None and not _is_unserved(error):
-            return  # a node has responded, and the command's own call will show whether it is served
-        raise
-    if member is not None and not member.matches(reply):
-        raise rpc_error(f"the address of node {member.node_id} {WRONG_NODE}")
-
-
 def _as_rpc_error(error: Exception) -> grpc.aio.AioRpcError:
+    if isinstance(error, WrongHostName):  # sessions and peers retry this, but a command reports it as a denial
+        return NotSent(
+            "the node's certificate is not valid for this host name", "", grpc.StatusCode.UNAUTHENTICATED
+        )
     if isinstance(error, grpc.aio.AioRpcError):
-        if (error.details() or "").startswith(CONNECT_FAILED) and _WRONG_NAME in (error.details() or ""):
-            reason = "the node's certificate is not valid for this host name"
-            return rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED)
         return error
-    if isinstance(error, OSError):  # includes TimeoutError
-        return rpc_error(str(error))
+    if isinstance(error, OSError | TlsError):  # includes TimeoutError
+        return NotSent(str(error))
     raise error

@@ -1,12 +1,11 @@
-"""Opens gRPC channels to nodes: name resolution, and diagnosis of TLS failures.
+"""Opens the connections of sessions and nodes, directly or through a relay, on this project's HTTP/2 code.
 
-Host names are resolved with getaddrinfo, and gRPC receives only IP addresses. gRPC's own resolver supports only
-DNS and /etc/hosts, not mDNS or NIS. It also starts over for each channel, and waits for all of its queries, which
-takes 11 s if a firewall drops the IPv6 queries. The host name remains the `:authority` of requests, and
-certificates are checked against it.
+Host names are resolved with getaddrinfo, so mDNS and NIS work, and a silent IPv6 query does not delay IPv4. The
+host name remains the `:authority` of requests, and certificates are checked against it.
 
-When a TLS handshake fails, gRPC reports its TLS library's message or no cause at all. This module finds the cause
-and describes it in plain words.
+A node that rejects a caller's TLS setup only closes the connection. This module finds the cause of such a failure,
+and describes it in plain words. Commands use the same name resolution, relays and diagnosis for their grpcio
+channels; see `admin_channels.py`.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import grpc
 import grpc.aio
@@ -39,20 +38,33 @@ from .client_calls import (
     Endpoint,
     choose_error,
     connect,
-    rpc_error,
     start_connection,
 )
-from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first, ip_hint
-from .relay import RELAY_METHOD, Route, splice
+from .dialing import (
+    CONNECT_TIMEOUT_SECONDS,
+    DOUBLING_OVERLAPS,
+    Attempt,
+    NoConnection,
+    SocketAddress,
+    dial_first,
+    ip_hint,
+)
+from .errors import ConnectFailed, NotSent, RelayRefused, WrongHostName
+from .relay import RELAY_METHOD, RELAY_REFUSAL, Route, splice
 from .sockets import close_after_fork
 from .tls import TLS_VARIABLE, VALIDITY_ERRORS, Access, TlsError, TlsFiles, client_access, diagnose_own_certificate
 
+T = TypeVar("T")
+
 #: The timeout of a connection that only probes a server's TLS setup.
 PROBE_TIMEOUT_SECONDS = 1.0
+#: How long an address is not probed again after a probe has found no TLS server there. A load balancer without
+#: backends closes each connection, and a probe after each would double the connections of every client.
+PROBE_PAUSE_SECONDS = 5.0
 #: How long a session waits for a TCP connection or a relay before it overlaps another attempt. All clients keep
 #: dialing a member that has failed or is out of their reach. Commands are few, and do not wait this long.
 SESSION_REDIAL_SECONDS = 1.0
-#: Maps fragments of gRPC and OpenSSL error messages to explanations.
+#: Maps fragments of OpenSSL's error messages to explanations.
 _SERVER_TLS_ERRORS = {
     "certificate has expired": "the node's certificate has expired",
     "certificate is not yet valid": "the node's certificate is not valid yet",
@@ -63,7 +75,8 @@ _SERVER_TLS_ERRORS = {
     "PACKET_LENGTH_TOO_LONG": "the node does not use TLS",
 }
 CERTIFICATE_REJECTED = "the node rejected this certificate"
-_CLOSED_ERRORS = ("Socket closed", "Connection reset", "Broken pipe", "GOAWAY", "recvmsg")
+#: OpenSSL's error codes for a certificate of another host name or IP address.
+_WRONG_NAME_CODES = (62, 64)
 
 #: How long one connection attempt waits for name resolution. The lookup continues after that, and the next attempt
 #: uses its result.
@@ -81,31 +94,50 @@ TLS_REPORT_TIMEOUT_SECONDS = 1.0
 ACCESS_DENIED_CODES = frozenset({grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED})
 
 
-async def diagnose_tls_failure(details: str, addresses: Iterable[tuple[str, int]], access: Access | None) -> str:
-    """Explain why a connection failed, or return "" if the cause is not TLS.
+async def _explain_tls_error(error: ssl.SSLError, addresses: Sequence[SocketAddress], access: Access) -> NotSent:
+    """Return the error for a TLS handshake that this side has failed."""
+    details = getattr(error, "verify_message", "") or error.reason or str(error)
+    if getattr(error, "verify_code", 0) in _WRONG_NAME_CODES:
+        return WrongHostName(details)
+    for part, meaning in _SERVER_TLS_ERRORS.items():
+        if part in details:
+            if part in VALIDITY_ERRORS and await _is_server_certificate_current(addresses):
+                meaning = f"its CA {part} (in {{ca}})"
+            return NotSent(meaning.format(ca=access.files.ca), code=grpc.StatusCode.UNAUTHENTICATED)
+    return NotSent(details)
 
-    `details` is gRPC's error message, and `addresses` are the IP addresses and ports that were tried.
-    """
-    if access is not None:
-        for part, meaning in _SERVER_TLS_ERRORS.items():
-            if part in details:
-                if part in VALIDITY_ERRORS and await _is_server_certificate_current(addresses):
-                    meaning = f"its CA {part} (in {{ca}})"
-                return meaning.format(ca=access.files.ca)
-        if any(part in details for part in _CLOSED_ERRORS) and await speaks_tls(addresses):
-            own = access.files.certificate
-            unknown = (
-                f"{own} was issued by a CA that the node does not trust"
-                if own
-                else "the node requires a client certificate"
-            )
-            return f"{CERTIFICATE_REJECTED}: {diagnose_own_certificate(access.files) or unknown}"
-    elif any(part in details for part in _CLOSED_ERRORS) and await speaks_tls(addresses):
-        return (
+
+async def explain_closed_connection(
+    address: str, addresses: Sequence[SocketAddress], access: Access | None, *, is_after_tls: bool = False
+) -> NotSent:
+    """Return the error for a connection that the server closed before its first frame. See `ClosedEarly`."""
+    if not ((access is None or is_after_tls) and await _probe_for_tls(address, addresses)):
+        return ConnectFailed("the connection was closed")
+    if access is None:
+        reason = (
             "the node uses TLS, but the connection was in plain text: give the TLS directory with tls, "
             f"--tls or {TLS_VARIABLE}"
         )
-    return ""
+    else:
+        own, known = access.files.certificate, diagnose_own_certificate(access.files)
+        unknown = (
+            f"{own} was issued by a CA that the node does not trust"
+            if own
+            else "the node requires a client certificate"
+        )
+        reason = f"{CERTIFICATE_REJECTED}: {known or unknown}"
+        if (cause := await _report_tls_failure(address, access, reason)) and own and not known:
+            reason = f"{CERTIFICATE_REJECTED}: {own} or its CA {cause}"
+    return NotSent(reason, code=grpc.StatusCode.UNAUTHENTICATED)
+
+
+async def _probe_for_tls(address: str, addresses: Sequence[SocketAddress]) -> bool:
+    """Return whether a server speaks TLS at `address`, without asking again soon after the answer was no."""
+    if time.monotonic() < _next_probes.get(address, 0.0):
+        return False
+    if not (has_tls := bool(await speaks_tls(addresses))):
+        _next_probes[address] = time.monotonic() + PROBE_PAUSE_SECONDS
+    return has_tls
 
 
 async def _is_server_certificate_current(addresses: Iterable[tuple[str, int]]) -> bool:
@@ -157,10 +189,10 @@ class _Lookup(NamedTuple):
 _pending_lookups: dict[tuple[int, str, int], _Lookup] = {}
 #: The order in which the latest dial tried the IP addresses of a host:port that has several.
 _rotations: dict[str, list[SocketAddress]] = {}
+#: When a host:port may be probed for TLS again.
+_next_probes: dict[str, float] = {}
 
 
-#: The prefix of gRPC's error message for an address that it cannot connect to.
-CONNECT_FAILED = "failed to connect to all addresses; last error: UNKNOWN"
 #: The gRPC methods of the streams that carry commits and loads: client to node, and node to node.
 SESSION_METHOD, EXCHANGE_METHOD = "/raftstorage.v1.Storage/Session", "/raftstorage.v1.Peers/Exchange"
 #: The gRPC method of direct streams, and the metadata key that names their session (`Welcome.session`).
@@ -172,11 +204,14 @@ SOCKET_NAME = "socket"
 MAX_MESSAGE_BYTES = 512 << 20
 
 
-class _Limits(NamedTuple):
+class Limits(NamedTuple):
+    """The limits of one connection, and when its attempts overlap. See `dial_first`."""
+
     dns_seconds: float = DNS_TIMEOUT_SECONDS
     step_seconds: float = CONNECT_TIMEOUT_SECONDS
     message_bytes: int = MAX_MESSAGE_BYTES
     redial_seconds: float = SESSION_REDIAL_SECONDS
+    overlaps: Sequence[int] = DOUBLING_OVERLAPS
 
 
 @asynccontextmanager
@@ -187,7 +222,7 @@ async def open_stream(
 
     `parse` deserializes the responses. Raises the same errors as `open_channel`.
     """
-    async with _open_connection(address, access, _Limits()) as (connection, endpoint):
+    async with _open_connection(address, access, Limits()) as (connection, endpoint):
         yield ClientCall(connection, endpoint, method, parse)
 
 
@@ -206,10 +241,11 @@ async def open_channel(
     size of a response. With a `Route`, the connection goes through a relay. Each step of connecting may take
     `step_seconds`.
 
-    Raises grpc.aio.AioRpcError. Its code is UNAVAILABLE if the name does not resolve within `dns_timeout` seconds
-    or a TLS file cannot be used, and UNAUTHENTICATED if either side rejects the other's certificate.
+    Raises NotSent, or a relay's AioRpcError. The code is UNAVAILABLE if the name does not resolve within
+    `dns_timeout` seconds or a TLS file cannot be used, and UNAUTHENTICATED if either side rejects the other's
+    certificate.
     """
-    limits = _Limits(dns_timeout, step_seconds, max_message_bytes, redial_seconds=0.0)
+    limits = Limits(dns_timeout, step_seconds, max_message_bytes, redial_seconds=0.0)
     async with _open_connection(address, access, limits) as opened:
         yield Channel(*opened)
 
@@ -219,88 +255,99 @@ async def dial_address(address: str) -> socket.socket:
 
     This is for a relay, whose caller completes the handshake, and dials again if the member does not respond.
     """
-    try:
-        candidates = await _find_candidates(address, DNS_TIMEOUT_SECONDS)
-    except grpc.aio.AioRpcError as error:
-        raise OSError(error.details()) from error
 
     async def handshake(attempt: Attempt[SocketAddress, socket.socket]) -> socket.socket:
-        attempt.start_step(CONNECT_TIMEOUT_SECONDS, SESSION_REDIAL_SECONDS)
+        attempt.start_step(CONNECT_TIMEOUT_SECONDS, math.inf)
         return attempt.resources.enter_context(await dialing.dial(attempt.way))
 
     failures: dict[SocketAddress, Exception] = {}
-    with suppress(NoConnection):
-        return (await dial_first(candidates, handshake, failures)).result
-    raise choose_error(failures)
+    try:
+        candidates = await find_candidates(address, DNS_TIMEOUT_SECONDS)
+        with suppress(NoConnection):
+            return (await dial_first(candidates, handshake, failures)).result
+        raise choose_error(failures)
+    except NotSent as error:
+        raise OSError(error.details()) from error
 
 
 def _open_connection(
-    address: str | Route, access: Access | None, limits: _Limits
+    address: str | Route, access: Access | None, limits: Limits
 ) -> AbstractAsyncContextManager[tuple[Connection, Endpoint]]:
     if isinstance(address, Route):
         return _open_relayed_connection(address, access, limits)
     return _open_direct_connection(address, access, limits)
 
 
-class _RelayFailed(Exception):
-    """The relay did not get through to the member. Another node behind the relay's address may."""
+@asynccontextmanager
+async def _open_relayed_connection(
+    route: Route, access: Access | None, limits: Limits
+) -> AsyncIterator[tuple[Connection, Endpoint]]:
+    async with open_relay(route, access, limits) as (sock, call):
+        tls = None if access is None else (access.context, _server_name(access, route.address))
+
+        async def handshake(attempt: Attempt[Route, Connection]) -> Connection:
+            # The relay has reached the member's own address, so another attempt would wait for the same node.
+            start_step = partial(attempt.start_step, limits.step_seconds, math.inf)
+            connection = await start_connection(sock, tls, limits.message_bytes, start_step)
+            attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
+            return connection
+
+        won = await dial_route(route, handshake)
+        async with won.resources:
+            won.result.carrier = call.connection
+            yield won.result, call.endpoint._replace(authority=route.address, tls=tls)
 
 
 @asynccontextmanager
-async def _open_relayed_connection(
-    route: Route, access: Access | None, limits: _Limits
-) -> AsyncIterator[tuple[Connection, Endpoint]]:
-    failures: dict[Route, Exception] = {}
-    handshake = partial(_connect_through_relay, access, limits)
-    try:
-        won = await dial_first(
-            lambda: [route], handshake, failures, may_differ=lambda e: isinstance(e, _RelayFailed)
-        )
-    except NoConnection:
-        if isinstance(error := failures[route], TimeoutError):
-            raise rpc_error(f"cannot connect to node {route.node_id}: {error}") from None
-        raise (rpc_error(str(error)) if isinstance(error, _RelayFailed) else error) from None
+async def open_relay(
+    route: Route, access: Access | None, limits: Limits
+) -> AsyncIterator[tuple[socket.socket, ClientCall]]:
+    """Yield a non-blocking socket that leads to the member, and the call that carries its bytes.
+
+    The caller owns the socket. Raises AioRpcError.
+    """
+
+    async def ask_relay(attempt: Attempt[Route, ClientCall]) -> ClientCall:
+        attempt.start_nested_dial()
+        opening = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
+        connection, endpoint = await attempt.resources.enter_async_context(opening)
+        call = ClientCall(connection, endpoint, RELAY_METHOD, pb.RelayChunk.FromString)
+        attempt.start_step(limits.step_seconds, limits.redial_seconds)
+        call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
+        try:
+            if await call.read() is EOF:
+                raise RelayRefused(f"{route.relay} did not connect to node {route.node_id}")
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.UNAVAILABLE or isinstance(error, NotSent):
+                raise
+            details = error.details() or ""  # a gRPC proxy answers for a backend that is down
+            raise (RelayRefused if details.startswith(RELAY_REFUSAL) else ConnectFailed)(details) from error
+        return call
+
+    won = await dial_route(route, ask_relay, limits.overlaps)
     async with won.resources:
-        yield won.result
+        try:
+            near, far = socket.socketpair()
+        except OSError as error:
+            raise NotSent(str(error.strerror)) from error
+        for each in (near, far):
+            close_after_fork(each)
+            each.setblocking(False)
+        won.resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, won.result)))
+        yield near, won.result
 
 
-async def _connect_through_relay(
-    access: Access | None, limits: _Limits, attempt: Attempt[Route, tuple[Connection, Endpoint]]
-) -> tuple[Connection, Endpoint]:
-    route, resources = attempt.way, attempt.resources
-    attempt.start_nested_dial()
-    to_relay = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
-    call = ClientCall(*await resources.enter_async_context(to_relay), RELAY_METHOD, pb.RelayChunk.FromString)
-    attempt.start_step(limits.step_seconds, limits.redial_seconds)
-    call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
-    try:
-        if await call.read() is EOF:
-            raise _RelayFailed(f"{route.relay} did not connect to node {route.node_id}")
-    except grpc.aio.AioRpcError as error:
-        if error.code() is grpc.StatusCode.UNAVAILABLE:
-            raise _RelayFailed(error.details()) from error
-        raise
-    tls = None if access is None else (access.context, _server_name(access, route.address))
-    try:
-        near, far = socket.socketpair()
-    except OSError as error:
-        raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
-    for each in (near, far):
-        close_after_fork(each)
-        each.setblocking(False)
-    resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, call)))
-    try:
-        # The relay has reached the member's own address, so another attempt would wait for the same node.
-        start_step = partial(attempt.start_step, limits.step_seconds, math.inf)
-        connection = await start_connection(near, tls, limits.message_bytes, start_step)
-    except ClosedEarly as error:
-        raise _RelayFailed(f"cannot connect to node {route.node_id}: the connection was closed") from error
-    except (OSError, TlsError) as error:
-        details = getattr(error, "verify_message", "") or str(error) or "no TLS handshake"
-        raise rpc_error(f"cannot connect to node {route.node_id}: {details}") from error
-    resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
-    connection.carrier = call.connection
-    return connection, call.endpoint._replace(authority=route.address, tls=tls)
+async def dial_route(
+    route: Route, handshake: Callable[[Attempt[Route, T]], Awaitable[T]], overlaps: Sequence[int] = ()
+) -> Attempt[Route, T]:
+    """Call `dial_first` with a single route. Raises AioRpcError."""
+    failures: dict[Route, Exception] = {}
+    with suppress(NoConnection):
+        return await dial_first(lambda: [route], handshake, failures, overlaps=overlaps)
+    if not isinstance(error := failures[route], OSError | TlsError):
+        raise error
+    details = getattr(error, "verify_message", "") or getattr(error, "strerror", "") or str(error)
+    raise NotSent(f"{RELAY_REFUSAL} {route.node_id}: {details or 'no TLS handshake'}") from error
 
 
 async def _stop_copying(task: asyncio.Task[None]) -> None:
@@ -308,7 +355,7 @@ async def _stop_copying(task: asyncio.Task[None]) -> None:
     await asyncio.wait({task})
 
 
-async def _find_candidates(address: str, dns_timeout: float) -> Callable[[], list[SocketAddress]]:
+async def find_candidates(address: str, dns_timeout: float) -> Callable[[], list[SocketAddress]]:
     """Resolve `address`, and return a function that lists its IP addresses and its current IP hint."""
     try:
         addresses = _rotate(address, await _resolve_address(address, dns_timeout))
@@ -342,51 +389,30 @@ def _rotate(address: str, resolved: list[SocketAddress]) -> list[SocketAddress]:
 
 @asynccontextmanager
 async def _open_direct_connection(
-    address: str, access: Access | None, limits: _Limits
+    address: str, access: Access | None, limits: Limits
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
-    candidates = await _find_candidates(address, limits.dns_seconds)
+    candidates = await find_candidates(address, limits.dns_seconds)
     if access is not None and access.allow_plaintext and await speaks_tls(candidates()) is False:
         access = None
     tls = None if access is None else (access.context, _server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
         connection, ip_and_port = await connect(
-            candidates, tls, limits.message_bytes, limits.step_seconds, limits.redial_seconds
+            candidates, tls, limits.message_bytes, limits.step_seconds, limits.redial_seconds, limits.overlaps
         )
     except TlsError as error:
-        raise rpc_error(str(error)) from error
+        raise NotSent(str(error)) from error
     except ssl.SSLError as error:
-        details = getattr(error, "verify_message", "") or error.reason or str(error)
-        raise await explain_connect_error(rpc_error(f"{CONNECT_FAILED}: {details}"), address, access) from error
+        assert access is not None  # noqa: S101
+        raise await _explain_tls_error(error, candidates(), access) from error
     except ClosedEarly as error:
-        # The handshake can appear complete on this side before the node has verified the client's certificate.
-        raise await explain_connect_error(
-            rpc_error(f"{CONNECT_FAILED}: {error.strerror}"), address, access
+        raise await explain_closed_connection(
+            address, candidates(), access, is_after_tls=error.is_after_tls
         ) from error
-    except OSError as error:
-        raise rpc_error(f"{CONNECT_FAILED}: {error.strerror}") from error
     try:
         yield connection, Endpoint(ip_and_port, address, metadata, tls)
     finally:
         connection.abort(ConnectionError("the connection is no longer needed"))
-
-
-async def explain_connect_error(
-    error: grpc.aio.AioRpcError, address: str, access: Access | None
-) -> grpc.aio.AioRpcError:
-    """Return an UNAUTHENTICATED error with the cause if `error` is due to TLS. Otherwise return `error`."""
-    details = error.details() or ""
-    if error.code() is not grpc.StatusCode.UNAVAILABLE or not details.startswith("failed to connect"):
-        return error
-    try:
-        reason = await diagnose_tls_failure(details, await _resolve_address(address, DNS_TIMEOUT_SECONDS), access)
-    except grpc.aio.AioRpcError:
-        return error
-    if access is not None and reason.startswith(CERTIFICATE_REJECTED):
-        cause = await _report_tls_failure(address, access, reason)
-        if cause and access.files.certificate and not diagnose_own_certificate(access.files):
-            reason = f"{CERTIFICATE_REJECTED}: {access.files.certificate} or its CA {cause}"
-    return rpc_error(reason, grpc.StatusCode.UNAUTHENTICATED) if reason else error
 
 
 async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
@@ -424,8 +450,8 @@ def resolve_access(access: CommandAccess) -> Access | None:
 
 
 def _server_name(access: Access, address: str) -> str:
-    """Return the name that the server's certificate must have."""
-    return access.files.server_name or partition_address(address)[0]
+    """Return the name that the server's certificate must have. A final dot is no part of that name."""
+    return (access.files.server_name or partition_address(address)[0]).removesuffix(".")
 
 
 async def _resolve_address(address: str, dns_timeout: float) -> list[tuple[str, int]]:
@@ -469,7 +495,7 @@ async def _resolve_host(host: str, dns_timeout: float) -> list[str]:
             if answer.done() and _pending_lookups.get(key) is lookup:
                 del _pending_lookups[key]
             answer.cancel()
-    raise rpc_error(f"cannot resolve {host}: {reason}")
+    raise NotSent(f"cannot resolve {host}: {reason}")
 
 
 def _start_lookup(key: tuple[int, str, int]) -> _Lookup:
@@ -502,3 +528,8 @@ def _format_ip(sockaddr: tuple[Any, ...]) -> str:
     """Return the IP address of `sockaddr`, including the scope id of an interface-specific IPv6 address."""
     scope = sockaddr[3] if len(sockaddr) > 3 else 0
     return f"{sockaddr[0]}%25{scope}" if scope else str(sockaddr[0])
+
+
+async def explain_connect_error(error: grpc.aio.AioRpcError, *_: object) -> grpc.aio.AioRpcError:
+    """Return `error`, which already has its cause."""
+    return error

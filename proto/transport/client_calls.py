@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import socket
 import ssl
@@ -17,8 +18,9 @@ import grpc.aio
 
 from . import dialing
 from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
-from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
-from .http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
+from .dialing import CONNECT_TIMEOUT_SECONDS, DOUBLING_OVERLAPS, Attempt, NoConnection, SocketAddress, dial_first
+from .errors import ConnectFailed, NotSent, rpc_error
+from .http2 import REFUSED_STREAM, STREAM_ENDED, STREAM_RESET, Http2Connection
 from .sockets import close_after_fork
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
@@ -31,10 +33,8 @@ _RESET_STATUS = {
     11: grpc.StatusCode.RESOURCE_EXHAUSTED,
     12: grpc.StatusCode.PERMISSION_DENIED,
 }
-
-
-def rpc_error(text: str, code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE) -> grpc.aio.AioRpcError:
-    return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), text, None)
+#: The grpc-timeout header has at most eight digits.
+_MAX_TIMEOUT_VALUE = 99_999_999
 
 
 class Endpoint(NamedTuple):
@@ -45,38 +45,52 @@ class Endpoint(NamedTuple):
     metadata: dict[str, str]
     tls: TlsConfig | None
 
-    def headers(self, method: str) -> list[tuple[str, str]]:
-        """Return the request headers for a call of `method`."""
+    def headers(self, method: str, seconds: float | None = None) -> list[tuple[str, str]]:
+        """Return the request headers for a call of `method` that may take `seconds`."""
         return [
             (":method", "POST"),
             (":scheme", "http" if self.tls is None else "https"),
             (":path", method),
             (":authority", self.authority),
+            *([] if seconds is None else [("grpc-timeout", _format_timeout(seconds))]),
             ("te", "trailers"),
             ("content-type", "application/grpc"),
             *self.metadata.items(),
         ]
 
 
+def _format_timeout(seconds: float) -> str:
+    if seconds * 1000 <= _MAX_TIMEOUT_VALUE:
+        return f"{max(1, math.ceil(seconds * 1000))}m"
+    return f"{math.ceil(min(seconds, _MAX_TIMEOUT_VALUE))}S"
+
+
 class ClientCall(Call):
     """The client side of a call, with the same methods as a `grpc.aio` call."""
 
     def __init__(
-        self, connection: Connection, endpoint: Endpoint, method: str, parse: Callable[[bytes], Any]
+        self,
+        connection: Connection,
+        endpoint: Endpoint,
+        method: str,
+        parse: Callable[[bytes], Any],
+        seconds: float | None = None,
     ) -> None:
-        super().__init__(connection, connection.http2.start_stream(endpoint.headers(method)), parse)
+        super().__init__(connection, connection.http2.start_stream(endpoint.headers(method, seconds)), parse)
         self.stream.call = self
         connection.flush()
         self.endpoint = endpoint
         self._cancelled = False
         self._status: CallStatus | None = None
         self._remote_closed = connection.close_error is not None or self.stream.local_closed
+        self._is_refused = self._remote_closed  # the server has not started to process the call
 
     def on_stream_event(self, kind: int, value: Any) -> None:
         if self._status is not None:
             pass
         elif kind == STREAM_RESET:
             code, reason = value
+            self._is_refused = code == REFUSED_STREAM
             self._status = CallStatus(_RESET_STATUS.get(code, grpc.StatusCode.INTERNAL), reason)
         elif kind == STREAM_ENDED or value.get(":status") != "200":
             self._status = status_from_headers(value)
@@ -109,10 +123,10 @@ class ClientCall(Call):
         """Raise the call's error, if it failed or was cancelled."""
         if self._cancelled:
             raise asyncio.CancelledError
-        status = self._status
-        if status is None:
-            reason = self.connection.close_error or "the node accepts no more calls on this connection"
-            status = CallStatus(grpc.StatusCode.UNAVAILABLE, f"the connection was lost: {reason}")
+        if self._is_refused:
+            raise NotSent(str(self.connection.close_error or "the node accepts no more calls on this connection"))
+        if (status := self._status) is None:
+            raise rpc_error(f"the connection was lost: {self.connection.close_error}")
         if status.code is not grpc.StatusCode.OK:
             metadata = grpc.aio.Metadata(*status.metadata)
             raise grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), metadata, status.details, None)
@@ -133,7 +147,7 @@ class ClientCall(Call):
 
 
 class Channel:
-    """A channel for gRPC's generated stubs, which runs all calls on one connection.
+    """A node's channel for gRPC's generated stubs, which runs all calls on one connection.
 
     A call with a `timeout` raises AioRpcError after that many seconds.
     """
@@ -142,16 +156,18 @@ class Channel:
         self._connection = connection
         self._endpoint = endpoint
 
-    def is_open(self) -> bool:
-        return self._connection.close_error is None
-
     def unary_unary(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
         async def ask(request: Any, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - grpc.aio's name
-            answers = self._invoke(method, response_deserializer, request, timeout)
-            async with aclosing(answers):
-                async for response in answers:
-                    return response
-            raise rpc_error("the node sent no response", grpc.StatusCode.INTERNAL)
+            # Read to the end, because the trailers decide whether the call has succeeded.
+            response = None
+            async with aclosing(self._invoke(method, response_deserializer, request, timeout)) as answers:
+                async for answer in answers:
+                    if response is not None:
+                        raise rpc_error("the node sent several responses", grpc.StatusCode.INTERNAL)
+                    response = answer
+            if response is None:
+                raise rpc_error("the node sent no response", grpc.StatusCode.INTERNAL)
+            return response
 
         return ask
 
@@ -167,7 +183,7 @@ class Channel:
     async def _invoke(
         self, method: str, parse: Callable[[bytes], Any], request: Message, timeout_seconds: float | None
     ) -> AsyncGenerator[Any, None]:
-        call = ClientCall(self._connection, self._endpoint, method, parse)
+        call = ClientCall(self._connection, self._endpoint, method, parse, timeout_seconds)
         until = None if timeout_seconds is None else asyncio.get_running_loop().time() + timeout_seconds
         try:
             async with asyncio.timeout_at(until):
@@ -194,6 +210,11 @@ class ClosedEarly(ConnectionError):
     A node does that if it rejects the caller's TLS setup, and a load balancer if the backend is down.
     """
 
+    def __init__(self, *, is_after_tls: bool) -> None:
+        super().__init__(errno.ECONNRESET, "the connection was closed")
+        #: This side had completed its TLS handshake. In TLS 1.3, the server checks the client's certificate later.
+        self.is_after_tls = is_after_tls
+
 
 class _ClientConnection(Connection):
     """A connection whose `responded` is set when the server has sent data or has closed the connection."""
@@ -216,13 +237,15 @@ async def connect(
     max_message_bytes: int,
     step_seconds: float = CONNECT_TIMEOUT_SECONDS,
     tcp_redial_seconds: float = 0.0,
+    overlaps: Sequence[int] = DOUBLING_OVERLAPS,
 ) -> tuple[Connection, SocketAddress]:
     """Connect to the first (IP address, port) at which a server responds. Return the connection and that address.
 
-    See `dial_first` for `candidates`. `max_message_bytes` limits the size of a response. An IP address that does
-    not accept the connection is dialed again after `tcp_redial_seconds`.
+    See `dial_first` for `candidates` and `overlaps`. `max_message_bytes` limits the size of a response. An IP
+    address that does not accept the connection is dialed again after `tcp_redial_seconds`.
 
-    Raises OSError if no server responds or the handshake fails, and TlsError if the TLS files cannot be used.
+    Raises ssl.SSLError or ClosedEarly if the handshake fails, NotSent if no server responds, and TlsError if the
+    TLS files cannot be used.
     """
     if tls is not None:
         tls[0]()  # report unusable files even if no server is reachable
@@ -235,14 +258,12 @@ async def connect(
         return connection
 
     def may_differ(error: Exception) -> bool:
-        # Each backend of a load balancer has its own certificate. A balancer that forwards packets, such as a
-        # Kubernetes Service, also passes on a backend's refusal. A session retries that after its backoff.
-        is_refused = isinstance(error, ConnectionRefusedError) and not tcp_redial_seconds
-        return is_refused or isinstance(error, ClosedEarly | ssl.SSLError)
+        # Callers take a rejected certificate as final, but each backend of a load balancer has its own TLS files.
+        return isinstance(error, ssl.SSLError) or (isinstance(error, ClosedEarly) and error.is_after_tls)
 
     failures: dict[SocketAddress, Exception] = {}
     with suppress(NoConnection):
-        won = await dial_first(candidates, handshake, failures, may_differ=may_differ)
+        won = await dial_first(candidates, handshake, failures, may_differ=may_differ, overlaps=overlaps)
         return won.result, won.way
     raise choose_error(failures)
 
@@ -250,13 +271,14 @@ async def connect(
 def choose_error(failures: dict[SocketAddress, Exception]) -> Exception:
     """Return the error that says most about why no address could be connected to."""
     if not failures:
-        return OSError(errno.EADDRNOTAVAIL, "no address to connect to")
+        return NotSent("no address to connect to")
     for failure in failures.values():
         if isinstance(failure, ssl.SSLError | ClosedEarly) or not isinstance(failure, OSError):
             return failure
     (host, port), failure = failures.popitem()
-    code = getattr(failure, "errno", None)
-    return ConnectionError(code or errno.ETIMEDOUT, f"{host}:{port}: {os.strerror(code) if code else failure}")
+    if code := getattr(failure, "errno", None):
+        return ConnectFailed(os.strerror(code), f"{host}:{port}")
+    return NotSent(str(failure), f"{host}:{port}")
 
 
 async def start_connection(
@@ -271,8 +293,8 @@ async def start_connection(
     start_step()
     try:
         await _create_transport(sock, tls, connection)
-    except ConnectionError as error:
-        raise ClosedEarly(errno.ECONNRESET, "Socket closed") from error
+    except (ConnectionError, ssl.SSLEOFError) as error:
+        raise ClosedEarly(is_after_tls=False) from error
     start_step()
     try:
         await connection.responded.wait()
@@ -280,7 +302,7 @@ async def start_connection(
         connection.abort(ConnectionError("the connection is no longer needed"))
         raise
     if connection.close_error is not None:
-        raise ClosedEarly(errno.ECONNRESET, "Socket closed")
+        raise ClosedEarly(is_after_tls=tls is not None)
     return connection
 
 

@@ -4,6 +4,9 @@ Each connection to an address may reach another node, or a hung one. So only a c
 connection is the one that is used. Attempts overlap, as in Happy Eyeballs (RFC 8305): across addresses and routes,
 and also on one address, because a load balancer may send the next connection to another backend.
 
+Only one layer repeats a failed attempt. A failure is normally final for its dial, and the caller dials again after
+its own backoff. The dialer repeats only the failures that the caller names, because it would not repeat them.
+
 A time limit applies to each step of a handshake, and does not count time in which this process could not run. A
 distant link or a busy machine therefore makes a dial slow, but does not make it fail.
 
@@ -38,9 +41,13 @@ SocketAddress = tuple[str, int]
 CONNECT_TIMEOUT_SECONDS = 3.0
 #: How long an attempt runs before the next attempt starts.
 ATTEMPT_DELAY_SECONDS = 0.25
-#: The attempts that a dial makes on each way, and how many of them may fail with an error. If a load balancer
-#: chooses at random among three backends, all attempts reach the same hung backend in one of 6,561 dials.
-MAX_ATTEMPTS_PER_WAY, MAX_FAILURES_PER_WAY = 8, 4
+#: The minimum time between the starts of two attempts, as in RFC 8305.
+MIN_ATTEMPT_GAP_SECONDS = 0.01
+#: A schedule of overlapping attempts on one way. Its nth number says for how many redial delays n running attempts
+#: must be silent before another starts. Doubling suits a caller that dials again if all attempts fail.
+DOUBLING_OVERLAPS = (1, 2, 4)
+#: How many attempts on one way may fail, and the pause after the first failure. The pause doubles.
+MAX_FAILURES_PER_WAY, FAILURE_PAUSE_SECONDS = 4, 0.025
 #: While a step has a time limit, a dial checks for new ways at least once in this many attempt delays.
 MAX_TICK_DELAYS = 4
 #: A tick that is this late shows that the event loop is overloaded, and that responses wait in this process. It
@@ -97,8 +104,8 @@ class Attempt(Generic[W, T]):
     def start_step(self, seconds: float, redial_seconds: float = 0.0) -> None:
         """Start a step that should take one round trip, and fails after `seconds`.
 
-        If the step takes longer than `redial_seconds`, and at least ATTEMPT_DELAY_SECONDS, another attempt starts
-        on the same way.
+        `redial_seconds`, and at least ATTEMPT_DELAY_SECONDS, is the delay in the dial's schedule of overlapping
+        attempts on the same way.
         """
         self.steps += 1
         self.step_seconds, self.step_started = seconds, self._clock()
@@ -120,6 +127,7 @@ async def dial_first(
     failures: dict[W, Exception],
     *,
     may_differ: Callable[[Exception], bool] = lambda error: False,
+    overlaps: Sequence[int] = DOUBLING_OVERLAPS,
 ) -> Attempt[W, T]:
     """Return the first attempt whose handshake succeeds, with its connection open. Closes all other attempts.
 
@@ -129,12 +137,13 @@ async def dial_first(
         handshake: Connects, and waits until the other end has answered. It announces each step to its `Attempt`,
             and registers what it opens with `Attempt.resources`.
         failures: Receives the error of each way that has failed. A step that took too long is a TimeoutError.
-        may_differ: Returns whether another connection on the same way might not have this error.
+        may_differ: Returns whether to repeat an attempt that has this error, after a pause.
+        overlaps: When to overlap silent attempts on one way; see DOUBLING_OVERLAPS.
 
     Raises:
         NoConnection: All ways have failed.
     """
-    return await _Dialer(ways, handshake, failures, may_differ).run()
+    return await _Dialer(ways, handshake, failures, may_differ, overlaps).run()
 
 
 class _Dialer(Generic[W, T]):
@@ -146,15 +155,17 @@ class _Dialer(Generic[W, T]):
         handshake: Callable[[Attempt[W, T]], Awaitable[T]],
         failures: dict[W, Exception],
         may_differ: Callable[[Exception], bool],
+        overlaps: Sequence[int],
     ) -> None:
         self._ways, self._handshake, self._failures = ways, handshake, failures
-        self._may_differ = may_differ
+        self._may_differ, self._overlaps = may_differ, overlaps
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._running: dict[Attempt[W, T], asyncio.Task[None]] = {}
         self._started: Counter[W] = Counter()
         self._failed: Counter[W] = Counter()
+        self._last_start = -math.inf  # when the latest attempt starts, on the loop's clock
         self._winner: Attempt[W, T] | None = None
         self._is_decided = False
         self._elapsed, self._ticked_at = 0.0, self._loop.time()
@@ -165,7 +176,8 @@ class _Dialer(Generic[W, T]):
         return self._elapsed + min(self._loop.time() - self._ticked_at, self._tick_seconds)
 
     def _on_step(self) -> None:
-        if self._tick_seconds > ATTEMPT_DELAY_SECONDS:
+        is_next_due = any(self._find_due_time(each.way) <= self._clock() for each in self._running)
+        if is_next_due or self._tick_seconds > ATTEMPT_DELAY_SECONDS:
             self._changed.set()
 
     def _choose_tick_seconds(self, usable: Sequence[W]) -> float:
@@ -173,11 +185,7 @@ class _Dialer(Generic[W, T]):
         if {*usable} - {each.way for each in self._running}:
             return ATTEMPT_DELAY_SECONDS
         limits = [each.step_started + each.step_seconds for each in self._running]
-        limits += [
-            max(each.step_started + each.redial_seconds for each in self._running if each.way == way)
-            for way in usable
-            if self._started[way] < MAX_ATTEMPTS_PER_WAY
-        ]
+        limits += map(self._find_due_time, usable)
         if (seconds := min(limits, default=0.0) - self._elapsed) == math.inf:
             return seconds
         return min(max(seconds, ATTEMPT_DELAY_SECONDS), MAX_TICK_DELAYS * ATTEMPT_DELAY_SECONDS)
@@ -207,15 +215,11 @@ class _Dialer(Generic[W, T]):
         self._ticked_at = now
         self._expire()
         usable = [way for way in self._ways() if way not in self._failures]
-        if not self._running and all(self._started[way] >= MAX_ATTEMPTS_PER_WAY for way in usable):
-            for way in usable:  # each of its attempts was cancelled from within
-                self._failures[way] = ConnectionAbortedError(errno.ECONNABORTED, "the connection was closed")
+        if not (self._running or usable):
             raise NoConnection
-        if due := [way for way in usable if self._is_due(way)]:
-            attempt: Attempt[W, T] = Attempt(min(due, key=self._started.__getitem__), self._clock, self._on_step)
-            self._started[attempt.way] += 1
-            self._running[attempt] = self._loop.create_task(self._run_attempt(attempt))
-            self._tasks.append(self._running[attempt])
+        # An attempt starts just after a tick, so its silence is rounded to the nearest tick.
+        if due := [way for way in usable if self._find_due_time(way) <= self._elapsed + ATTEMPT_DELAY_SECONDS / 2]:
+            self._start_attempt(min(due, key=self._started.__getitem__))
         self._changed.clear()
         # A new attempt has not announced its first step yet.
         self._tick_seconds = ATTEMPT_DELAY_SECONDS if due else self._choose_tick_seconds(usable)
@@ -228,12 +232,22 @@ class _Dialer(Generic[W, T]):
         finally:
             timer.cancel()
 
-    def _is_due(self, way: W) -> bool:
-        # An attempt starts just after a tick, so its silence is rounded to the nearest tick.
-        now = self._elapsed + ATTEMPT_DELAY_SECONDS / 2
-        return self._started[way] < MAX_ATTEMPTS_PER_WAY and all(
-            now - each.step_started >= each.redial_seconds for each in self._running if each.way == way
-        )
+    def _find_due_time(self, way: W) -> float:
+        """Return when the next attempt on `way` may start, on the dial's clock."""
+        running = [each for each in self._running if each.way == way]
+        if len(running) > len(self._overlaps) or any(each.redial_seconds == math.inf for each in running):
+            return math.inf
+        times = (each.step_started + self._overlaps[len(running) - 1] * each.redial_seconds for each in running)
+        return max(times, default=0.0)
+
+    def _start_attempt(self, way: W) -> None:
+        attempt: Attempt[W, T] = Attempt(way, self._clock, self._on_step)
+        now = self._loop.time()
+        pause = FAILURE_PAUSE_SECONDS * 2 ** (self._failed[way] - 1) if self._failed[way] else 0.0
+        self._last_start = max(now + pause, self._last_start + MIN_ATTEMPT_GAP_SECONDS)
+        self._started[way] += 1
+        self._running[attempt] = self._loop.create_task(self._run_attempt(attempt, self._last_start - now))
+        self._tasks.append(self._running[attempt])
 
     def _expire(self) -> None:
         """Give up on each way with an overdue step. Its attempts that are at another step continue."""
@@ -242,9 +256,11 @@ class _Dialer(Generic[W, T]):
             for attempt in [each for each in self._running if each.way == late.way and each.steps == late.steps]:
                 self._running.pop(attempt).cancel()
 
-    async def _run_attempt(self, attempt: Attempt[W, T]) -> None:
+    async def _run_attempt(self, attempt: Attempt[W, T], pause: float) -> None:
         way = attempt.way
         try:
+            if pause:
+                await asyncio.sleep(pause)
             async with attempt.resources:
                 attempt.result = await self._handshake(attempt)
                 if not self._is_decided:
@@ -252,9 +268,13 @@ class _Dialer(Generic[W, T]):
                     attempt.resources = attempt.resources.pop_all()
         except Exception as error:
             self._failed[way] += 1
-            is_last = self._failed[way] >= MAX_FAILURES_PER_WAY or self._started[way] >= MAX_ATTEMPTS_PER_WAY
-            if is_last or not self._may_differ(error):
+            if self._failed[way] >= MAX_FAILURES_PER_WAY or not self._may_differ(error):
                 self._failures.setdefault(way, error)
+        except asyncio.CancelledError:
+            if attempt in self._running:  # the handshake was cancelled from within, and not by the dialer
+                closed = ConnectionAbortedError(errno.ECONNABORTED, "the connection was closed")
+                self._failures.setdefault(way, closed)
+            raise
         finally:
             if self._running.pop(attempt, None) is not None:
                 self._changed.set()

@@ -18,6 +18,8 @@ from raftstorage.proto import storage_pb2 as pb
 from .calls import EOF, Call
 
 RELAY_METHOD = "/raftstorage.v1.Storage/Relay"
+#: How the details start if a relay cannot reach the member, in all releases.
+RELAY_REFUSAL = "cannot connect to node"
 #: The maximum size of the data in one message. A relay holds one such chunk per direction, besides gRPC's window.
 MAX_CHUNK_BYTES = 128 << 10
 

@@ -390,8 +390,13 @@ class Access:
         name = self.files.server_name
         return [("grpc.ssl_target_name_override", name)] if name else []
 
+    def tls_credentials(self) -> grpc.ChannelCredentials:
+        """Return grpcio's credentials without the token. Raises TlsError if the files cannot be used."""
+        authority, certificate, key = self.material()
+        return grpc.ssl_channel_credentials(authority, key or None, certificate or None)
+
     def credentials(self) -> grpc.ChannelCredentials:
-        """Return the gRPC credentials for a new channel. Raises TlsError if the files cannot be used."""
+        """Return grpcio's credentials with the token. Raises TlsError if the files cannot be used."""
         authority, certificate, key = self.material()
         own = (key, certificate) if certificate else (GUEST_KEY, GUEST_CERTIFICATE)
         credentials = grpc.ssl_channel_credentials(authority, *own)
@@ -448,6 +453,6 @@ def _read_token(path: Path) -> str:
         token = decode_text(path.read_bytes()).strip()
     except (OSError, EncodingError) as error:
         raise TlsError(f"{path} cannot be read: {getattr(error, 'strerror', None) or error}") from error
-    if not token or not token.isascii():
+    if not token or not (token.isascii() and token.isprintable()):
         raise TlsError(f"{path} contains no token")
     return token

@@ -324,7 +324,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         # Only a node configured with the initial member list may report itself as empty. A node that joined later
         # knows that the cluster already exists.
         empty = bool(me.members) and self._driver.is_pristine
-        return pb.IdentifyReply(cluster_id=me.cluster_id, node_id=me.node_id, instance=me.instance, empty=empty)
+        address = self._driver.membership.addresses.get(me.node_id, "")
+        return pb.IdentifyReply(
+            cluster_id=me.cluster_id, node_id=me.node_id, instance=me.instance, empty=empty, address=address
+        )
 
     async def Verify(  # noqa: N802 - generated name
         self, request: pb.VerifyRequest, context: Any

@@ -26,6 +26,7 @@ from raftstorage.proto.transport import calls
 from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel
 from raftstorage.proto.transport.client_calls import ClientCall, ClosedEarly, Endpoint, TlsConfig, connect
+from raftstorage.proto.transport.errors import ConnectFailed
 from raftstorage.proto.transport.http2 import Http2Connection, encode_headers
 from raftstorage.proto.transport.tls import GUEST_NAME, Access, TlsFiles
 from raftstorage.proto.util.event_loop import new_event_loop
@@ -307,7 +308,7 @@ def test_other_servers_are_distinguished_from_nodes(message: bytes) -> None:
         with pytest.raises(ClosedEarly):
             await opened(where)
         server.close()
-        with pytest.raises(ConnectionError, match=f"{where[1]}: Connection refused"):
+        with pytest.raises(ConnectFailed, match=f"{where[1]}: Connection refused"):
             await opened(where)
 
     asyncio.run(work())

@@ -55,7 +55,7 @@ def test_one_failed_node_fails_the_verification(reason: str) -> None:
 
 def test_an_unreachable_node_is_dialed_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     dialed, connect = [], module._connect
-    monkeypatch.setattr(module, "_connect", lambda node, access: dialed.append(node) or connect(node, access))
+    monkeypatch.setattr(module, "_connect", lambda *args, **how: dialed.append(args[0]) or connect(*args, **how))
     node = NodeResult(4, "127.0.0.1:1")
     asyncio.run(module._verify_node(node, pb.VerifyRequest(), 3600, None))
     assert "refused" in node.error

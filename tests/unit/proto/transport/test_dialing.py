@@ -159,7 +159,7 @@ def test_only_the_connection_whose_handshake_succeeded_stays_open(
     assert asyncio.run(backends.dial(failures)) == winner
     assert backends.open == (set() if winner is None else {winner})
     assert [type(each) for each in failures.values()] == ([] if error is None else [error])
-    assert backends.count <= dialing.MAX_ATTEMPTS_PER_WAY
+    assert backends.count <= 1 + len(dialing.DOUBLING_OVERLAPS)
 
 
 @pytest.mark.parametrize("behaviour", ["works", "hangs"])
@@ -289,8 +289,8 @@ def test_a_dial_does_not_poll_while_it_waits_for_a_nested_dial() -> None:
     assert len(ticks) < 15
 
 
-@pytest.mark.parametrize("fault", ["refuses", "closes", "has an expired certificate", "has another name"])
-def test_one_faulty_backend_does_not_fail_the_address(
+@pytest.mark.parametrize("fault", ["has an expired certificate", "has another name"])
+def test_the_certificate_of_one_backend_does_not_fail_the_address(
     fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`dial` is a mock of a load balancer that forwards packets. Its first connection reaches the faulty node."""
@@ -309,17 +309,12 @@ def test_one_faulty_backend_does_not_fail_the_address(
         return "127.0.0.1", port
 
     async def work(stack: ExitStack) -> None:
-        closing = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1")
-        refusing = stack.enter_context(socket.socket())
-        refusing.bind(("127.0.0.1", 0))
-        faulty = {"refuses": refusing.getsockname(), "closes": closing.sockets[0].getsockname()}
         working = serve(good, stack)
-        backends = iter([faulty.get(fault) or serve(bad, stack)])
+        backends = iter([serve(bad, stack)])
         monkeypatch.setattr(dialing, "dial", lambda _: dial(next(backends, working)))
         connection, _ = await connect(lambda: [working], (lambda: calling, "localhost"), 1 << 20, 60.0)
         assert connection.transport.get_extra_info("peername") == working
         connection.abort(ConnectionError())
-        closing.close()
 
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)  # only the failure may start another attempt
     calling.set_alpn_protocols(["h2"])
