@@ -15,7 +15,7 @@ import typer
 
 from tests.e2e.charts import pinned_helm
 from tests.kubernetes import binaries, images
-from tests.kubernetes.checks import CHECKS
+from tests.kubernetes.checks import CHECKS, WITH_PLONE
 from tests.kubernetes.machine import KUBELET_SYSCTLS
 from tests.support.downloads import download_tool
 
@@ -46,9 +46,9 @@ def main(
     cache.mkdir(parents=True, exist_ok=True)
     programs = binaries.install(cache)
     archives = [images.pause(cache), image.absolute() if image else images.product(cache, base)]
-    for check, build in (("plone", images.plone), ("upgrade", images.previous)):
-        if check in (names or CHECKS):
-            archive = cache / f"{check}.tar"
+    for name, users, build in (("plone", WITH_PLONE, images.plone), ("upgrade", {"upgrade"}, images.previous)):
+        if users.intersection(names or CHECKS):
+            archive = cache / f"{name}.tar"
             if not (image and archive.is_file()):
                 build(archive, base)
             archives.append(archive)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from tests.kubernetes import alerts, features, operations, outside, plone, recovery
+from tests.kubernetes import alerts, features, operations, outside, plone, recovery, replacement
 
 #: These checks run first and alone, because they change the DNS server, measure waits or need both cores.
 EXCLUSIVE = {
     "connect": operations.check_connect,
     "dns-cache": operations.check_dns_cache,
     "plone": plone.check_plone,
+    "replace-release": replacement.check_replacement,
 }
 #: The lanes then run concurrently. Only the first lane changes `objects`; the others install other releases.
 LANES = (
@@ -32,9 +33,12 @@ LANES = (
         "restore": recovery.check_restore,
         "upgrade": features.check_upgrade,
         "outside": outside.check_outside,
+        "certificate": operations.check_certificate,
     },
     {"alerts": alerts.check_alerts},
 )
 CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3]
+#: The checks that need the Plone image.
+WITH_PLONE = {"plone", "replace-release"}
 #: The checks that need the S3 server.
-WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "alerts"}
+WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "alerts", *WITH_PLONE}

@@ -11,7 +11,7 @@ from ZODB.blob import Blob
 
 from tests.kubernetes import images, manual
 from tests.kubernetes.machine import eventually
-from tests.kubernetes.recovery import backup_values, recover, use_private_ca, wait_for_backup
+from tests.kubernetes.recovery import backup_values, recover, restore_job, use_private_ca, wait_for_backup
 from tests.kubernetes.release import SMALL, Release
 
 OFFLOADED_BYTES = "raftstorage_tier_bytes"
@@ -32,7 +32,7 @@ except AccessDenied:
 
 def check_databases(objects: Release) -> None:
     """The hook creates databases and drops none. The test, a drill, backups and a secondary site use them."""
-    values = manual.manifest("databases: [")
+    values = manual.manifest("quotas: {")
     many, standby = Release(objects.machine, "many"), Release(objects.machine, "standby")
 
     def names(release: Release) -> set[str]:
@@ -144,3 +144,21 @@ def check_upgrade(objects: Release) -> None:
     release.sh("kubectl create job aged-verify --from=cronjob/aged-raftstorage-verify")
     release.job_log("aged-verify")
     release.uninstall()
+
+    # A release that the previous version has restored, and that still has the values, keeps backing up.
+    revived = Release(objects.machine, "revived")
+    source = {"from": "s3://backups/aged", "secretName": "backup-keys"}
+    values = {"replicaCount": 1, "restore": source, "backup": backup_values("revived", follow=True)}
+    revived.issue_certificate()
+    install = install.replace("install aged", "install revived --set tls.secretName=revived-tls")
+    revived.sh(install, stdin=json.dumps(values))
+    assert revived.job_result(restore_job(revived)) == "Complete"
+    for options in ("--set image.tag=", "--set backup.to=s3://backups/revived-2"):
+        revived.upgrade(options)
+        revived.wait_ready(1)
+        assert revived.job_result(restore_job(revived)) == "Complete"
+        with revived.root(storage="shop") as root:
+            root["upgrade"] = options
+        wait_for_backup(revived)
+        eventually(lambda: revived.status().startswith("healthy"), "a healthy status")
+    revived.uninstall()

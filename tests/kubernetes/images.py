@@ -17,7 +17,7 @@ from tests.kubernetes.manual import ROOT
 
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 #: The commit of the release from which the check `upgrade` starts, and the tag of its image.
-PREVIOUS, PREVIOUS_TAG = "ae4fd585", "previous"
+PREVIOUS, PREVIOUS_TAG = "2bdaf4db", "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
@@ -33,11 +33,9 @@ BASE = "localhost/raftstorage-base:bookworm"
 #: A mock of `docker`, which builds on the image $BASE with buildah, and pushes to the file $ARCHIVE.
 MOCK_DOCKER = """
 docker() {
-    case $1 in
-        build) buildah bud -q --isolation=chroot --build-arg="PYTHON=$BASE" "${@:2}" ;;
-        push) buildah push -q "$2" "docker-archive:$ARCHIVE:$2" ;;
-        *) return 1 ;;
-    esac
+    [ "$1 $2 $3" = "build --push -t" ] || return 1
+    buildah bud -q --isolation=chroot --build-arg="PYTHON=$BASE" "${@:3}"
+    buildah push -q "$4" "docker-archive:$ARCHIVE:$4"
 }
 """
 
@@ -86,7 +84,7 @@ def plone(archive: Path, base: str) -> None:
             "BASE": base or _debian(archive.parent),
             "ARCHIVE": str(archive),
         }
-        script = MOCK_DOCKER + manual.block("docker push REGISTRY/plone-site")
+        script = MOCK_DOCKER + manual.block("-t REGISTRY/plone-site")
         subprocess.run(["bash", "-ec", script], cwd=checkout, env=os.environ | variables, check=True)
 
 

@@ -12,7 +12,7 @@ from tests.kubernetes.api import Object
 
 ROOT = Path(__file__).parents[2]
 #: The values of the manual's placeholders. The image is imported under the name that Docker Hub would give it.
-PLACEHOLDERS = {"REGISTRY": "docker.io/library", "BUCKET": "backups"}
+PLACEHOLDERS = {"REGISTRY": "docker.io/library", "BUCKET": "backups", "NAMESPACE": "default"}
 #: A glob pattern for the pages on the chart, which are searched as one page.
 CHART_PAGES = "kubernetes*.md"
 _BLOCK = re.compile(r"^ *```\w+\n(.*?)^ *```", re.DOTALL | re.MULTILINE)

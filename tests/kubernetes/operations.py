@@ -181,6 +181,21 @@ def check_drill(objects: Release) -> None:
     assert objects.roles() == THREE_VOTERS
 
 
+def check_certificate(objects: Release) -> None:
+    """Nodes name the host that their certificate lacks, and start once the manual's command has renewed it."""
+    release = Release(objects.machine, "misfit")
+    release.issue_certificate("--fullname another")
+    release.sh(f"helm install misfit helm/raftstorage {SMALL} --set tls.secretName=misfit-tls")
+    expected = f"certificate is not valid for its host name {release.host('misfit-raftstorage-0')}"
+    eventually(lambda: expected in release.status(), "status to report the certificate")
+    report(release.status())
+    assert expected in release.sh("kubectl logs misfit-raftstorage-0")
+    release.renew_certificates()
+    release.wait_ready()
+    assert release.status().startswith("healthy")
+    release.uninstall()
+
+
 def check_reinstall(objects: Release) -> None:
     """Install without TLS as the manual does, with Helm 3. The data survives a stop and an uninstall."""
     plain = Release(objects.machine, "plain")
@@ -188,11 +203,11 @@ def check_reinstall(objects: Release) -> None:
     def sh(commands: str) -> str:
         return plain.sh(commands.replace("objects", "plain").replace("helm ", "helm3 "))
 
-    install, test = manual.block("helm install").splitlines()[2:]
+    install, test = manual.block("helm test objects").splitlines()[1:]
     assert "the database is still empty" in sh(f"{install} {SMALL}; {test}")
     shell = "kubectl exec objects-raftstorage-0 -- raftstorage shell localhost:7441 --command"
     sh(f"{shell} 'root.answer = 42; transaction.commit()'")
-    sh(f"{manual.span('helm uninstall')}; {manual.span('kubectl delete pod')}")
+    sh(f"{manual.span('helm uninstall')}; {manual.span('kubectl delete pod objects')}")
     eventually(lambda: not plain.pods(), "all pods to terminate")
     assert not plain.sh("kubectl get all -l app.kubernetes.io/instance=plain -o name")
     sh(f"{install} {SMALL}")

@@ -59,21 +59,21 @@ def restore(objects: Release, name: str, values: Object) -> object:
     """Install a release with these `restore` values, and return the value that was restored."""
     restored = Release(objects.machine, name)
     restored.install(values={"restore": values}, voters=1)
-    restored.job_log(_restore_job(restored))
+    restored.job_log(restore_job(restored))
     with restored.root() as root:
         value = root["state"]
     restored.uninstall()
     return value
 
 
-def _restore_job(release: Release) -> str:
+def restore_job(release: Release) -> str:
     labels = f"app.kubernetes.io/instance={release.name},app.kubernetes.io/component=restore"
     return release.sh(f"kubectl get job -l {labels} -o jsonpath='{{.items[0].metadata.name}}'")
 
 
 def backup_values(folder: str, **more: object) -> Object:
     """Return the manual's `backup` values for another folder of the bucket."""
-    return dict(manual.manifest("keep: 7d")["backup"]) | {"to": f"s3://backups/{folder}"} | more
+    return dict(manual.manifest("# the retention policy")["backup"]) | {"to": f"s3://backups/{folder}"} | more
 
 
 def wait_for_backup(release: Release) -> None:
@@ -86,14 +86,14 @@ def wait_for_backup(release: Release) -> None:
     eventually(is_saved, f"the backup of {release.name}")
 
 
-def _now() -> str:
+def now() -> str:
     return datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")
 
 
 def check_restore(objects: Release) -> None:
     """A release is deleted with its volumes, and restored by values alone from an encrypted backup."""
     release = Release(objects.machine, "lost")
-    values = manual.manifest("databases: [")
+    values = manual.manifest("quotas: {")
     backup = backup_values("lost", follow=True, encryptionSecretName="encryption")
 
     def write(state: str, *names: str) -> None:
@@ -111,7 +111,7 @@ def check_restore(objects: Release) -> None:
     release.install(values=values | {"backup": backup})
     release.raftstorage("database create unlisted")
     write("good", "shop", "blog", "unlisted")
-    good = _now()
+    good = now()
     write("bad", "shop", "blog", "unlisted")
     wait_for_backup(release)
     release.delete_with_volumes()
@@ -123,17 +123,16 @@ def check_restore(objects: Release) -> None:
         "backup": backup | {"to": "s3://backups/found"},
     }
     release.install("--wait", values=values | {"databases": ["shop", "blog", "wiki"]})
-    status = release.sh(
-        f"kubectl exec {release.fullname}-0 -- raftstorage status --addresses localhost:7441 || true"
-    )
+    status = release.status()
     assert "unavailable" in status and "restore" in status
     assert release.metric(release.leader(), "raftstorage_node_awaits_restore") == 1
-    with pytest.raises(ClientDisconnected, match="until it has been restored"):
-        release.open(wait_timeout=5)
+    for name in ("1", "shop"):
+        with pytest.raises(ClientDisconnected, match="until it has been restored"):
+            release.open(storage=name, wait_timeout=5)
     release.sh(manual.span("secret generic encryption").replace("generic encryption", "generic late"))
-    job = _restore_job(release)
+    job = restore_job(release)
     assert release.job_result(job) == "Complete"
-    logs = manual.span("-c restore") + ",app.kubernetes.io/instance=lost"
+    logs = f"kubectl logs job/{job} -c restore"
     assert "restored" in release.sh(logs)
     assert read("shop", "blog", "unlisted") == ["good"] * 3
     write("later", "shop", "blog", "wiki")
@@ -143,7 +142,7 @@ def check_restore(objects: Release) -> None:
     assert release.job_result(job) == "Complete" and "already been restored" in release.sh(logs)
     assert read("shop", "blog", "wiki") == ["later"] * 3
 
-    later = _now()
+    later = now()
     write("mistake", "shop", "blog")
     wait_for_backup(release)
     in_place = manual.span("--in-place", TIME=f"'{later}'").replace("backups/objects", "backups/found")
@@ -157,7 +156,7 @@ def check_backup(objects: Release) -> None:
     """Make an encrypted backup in S3 with a private CA, test it, restore a point in time, pack and verify."""
     with objects.root() as root:
         root["state"] = "good"
-    good = _now()
+    good = now()
     with objects.root() as root:
         root["state"] = "bad"
     values = {"backup": backup_values("objects")}

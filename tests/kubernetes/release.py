@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import threading
 import urllib.request
@@ -24,15 +25,32 @@ from tests.kubernetes.writer import Writer
 NAMESPACE = "/api/v1/namespaces/default"
 #: Lets all pods fit on a machine with two cores.
 SMALL = "--set resources.requests.cpu=50m"
+_CERTIFICATES_LOCK = threading.Lock()
 
 
 class Release:
-    """The release `name` in the namespace `default`. Commands run in a directory with a copy of the chart."""
+    """The release `name`. The commands of each namespace run in a directory with a copy of the chart."""
 
-    def __init__(self, machine: Machine, name: str) -> None:
+    def __init__(self, machine: Machine, name: str, namespace: str = "default") -> None:
         self.machine, self.api = machine, machine.api
         self.name, self.fullname = name, f"{name}-raftstorage"
-        self.directory = machine.directory / "home"
+        self.namespace = namespace
+        self.directory = machine.directory / f"home-{namespace}"
+
+    def prepare_namespace(self) -> None:
+        """Create the namespace with Pod Security `restricted`, and a directory for its commands."""
+        shutil.copytree(manual.ROOT / "helm", self.directory / "helm")
+        (self.directory / ".kube").mkdir()
+        self.api.kubeconfig(self.directory / ".kube" / "config")
+        self.api.status("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace}})
+        account = f"{self._path}/serviceaccounts/default"
+        eventually(lambda: self.api.status("GET", account) == 200, "the default service account")
+        self.sh(f"kubectl config set-context --current --namespace {self.namespace}")
+        self.sh(f"kubectl label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
+
+    @property
+    def _path(self) -> str:
+        return f"/api/v1/namespaces/{self.namespace}"
 
     # ---- commands --------------------------------------------------------------------------------------
 
@@ -44,7 +62,7 @@ class Release:
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             cwd=self.directory,
-            env={"PATH": os.environ["PATH"], "HOME": str(self.directory), "KUBECONFIG": self.machine.kubeconfig},
+            env={"PATH": os.environ["PATH"], "HOME": str(self.directory)},
             input=stdin if isinstance(stdin, str) else None,
             stdin=None if isinstance(stdin, str) else stdin,
             capture_output=True,
@@ -66,9 +84,14 @@ class Release:
 
     def issue_certificate(self, options: str = "") -> None:
         """Create the secret of the nodes, unless an earlier release of this name has left it."""
-        if self.api.status("GET", f"{NAMESPACE}/secrets/{self.name}-tls") == 404:
-            commands = manual.block("--role peer").replace("objects", self.name)
-            self.sh(commands.replace("--role peer", f"--role peer {options}"))
+        if self.api.status("GET", f"{self._path}/secrets/{self.name}-tls") == 404:
+            self.renew_certificates(options)
+
+    def renew_certificates(self, options: str = "") -> None:
+        """Run the manual's command. Releases take turns, because they share some of the secrets."""
+        command = manual.block("--databases shop,blog", NAMESPACE=self.namespace).replace("objects", self.name)
+        with _CERTIFICATES_LOCK:
+            self.sh(command.replace(" | ", f" {options} | "))
 
     def upgrade(self, options: str = "", *, values: Object | None = None) -> str:
         command = f"helm upgrade {self.name} helm/raftstorage --reuse-values {options} -f -"
@@ -87,6 +110,10 @@ class Release:
     def raftstorage(self, arguments: str) -> str:
         """Run a command in the first pod."""
         return self.sh(f"kubectl exec {self.fullname}-0 -- raftstorage {arguments} --addresses localhost:7441")
+
+    def status(self) -> str:
+        """Return the output of `status` in the first pod, whatever its exit code is."""
+        return self.sh(f"kubectl exec {self.fullname}-0 -- raftstorage status localhost:7441 2>&1 || true")
 
     def toolbox(self, command: str) -> str:
         """Type a command into the manual's shell, and return the output. The command must succeed."""
@@ -108,7 +135,7 @@ class Release:
         """Wait for a pod to end, and return its log. The pod must succeed, and is then deleted."""
 
         def final_phase() -> str:
-            phase = self.api.call("GET", f"{NAMESPACE}/pods/{name}")["status"]["phase"]
+            phase = self.api.call("GET", f"{self._path}/pods/{name}")["status"]["phase"]
             return phase if phase in ("Succeeded", "Failed") else ""
 
         phase = eventually(final_phase, f"pod {name} to finish")
@@ -121,7 +148,7 @@ class Release:
         """Wait for a Job to end, and return "Complete" or the reason of its failure."""
 
         def result() -> str:
-            status = self.api.call("GET", f"/apis/batch/v1/namespaces/default/jobs/{name}")["status"]
+            status = self.api.call("GET", f"/apis/batch/v1/namespaces/{self.namespace}/jobs/{name}")["status"]
             conditions = {each["type"]: each for each in status.get("conditions", [])}
             return "Complete" if "Complete" in conditions else conditions.get("Failed", {}).get("reason", "")
 
@@ -141,20 +168,20 @@ class Release:
         )
         job = json.loads(self.sh(create))
         job["spec"]["template"]["spec"]["containers"][0]["args"] += [option, "--writers=1"]
-        self.api.call("POST", "/apis/batch/v1/namespaces/default/jobs", job)
+        self.api.call("POST", f"/apis/batch/v1/namespaces/{self.namespace}/jobs", job)
         return self.job_log(f"drill-{self.name}")
 
     # ---- state -----------------------------------------------------------------------------------------
 
     def pods(self) -> dict[str, Object]:
         """Return the pods of the voters and read replicas by name."""
-        found = self.api.items(f"{NAMESPACE}/pods?labelSelector=raftstorage/cluster%3D{self.fullname}")
+        found = self.api.items(f"{self._path}/pods?labelSelector=raftstorage/cluster%3D{self.fullname}")
         return {each["metadata"]["name"]: each for each in found}
 
     def wait_ready(self, count: int = 3) -> None:
         """Wait until the rollout has ended, and the release has exactly `count` nodes, all of them ready."""
         selector = f"labelSelector=app.kubernetes.io/instance%3D{self.name}"
-        sets = f"/apis/apps/v1/namespaces/default/statefulsets?{selector}"
+        sets = f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets?{selector}"
 
         def is_rolled_out() -> bool:
             pods = self.pods().values()
@@ -173,7 +200,7 @@ class Release:
     def recreate_pod(self, name: str) -> None:
         """Delete a pod, and wait until its replacement exists."""
         uid = self.pods()[name]["metadata"]["uid"]
-        self.api.call("DELETE", f"{NAMESPACE}/pods/{name}")
+        self.api.call("DELETE", f"{self._path}/pods/{name}")
         eventually(lambda: name in (pods := self.pods()) and pods[name]["metadata"]["uid"] != uid, f"a new {name}")
 
     def roles(self) -> list[str]:
@@ -196,10 +223,10 @@ class Release:
     # ---- applications ----------------------------------------------------------------------------------
 
     def service(self, suffix: str = "-write") -> str:
-        return f"{self.fullname}{suffix}.default.svc.{DOMAIN}:7441"
+        return f"{self.fullname}{suffix}.{self.namespace}.svc.{DOMAIN}:7441"
 
     def host(self, pod: str) -> str:
-        return f"{pod}.{self.fullname}-peers.default.svc.{DOMAIN}"
+        return f"{pod}.{self.fullname}-peers.{self.namespace}.svc.{DOMAIN}"
 
     def open(self, addresses: str = "", **options: Any) -> ZODB.DB:
         """Open the database from this process, with a writer's certificate for all databases."""

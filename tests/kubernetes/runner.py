@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 import threading
 import time
@@ -17,9 +16,9 @@ from pathlib import Path
 from tests.kubernetes import manual
 from tests.kubernetes.checks import CHECKS, EXCLUSIVE, LANES, WITH_OBJECT_STORE
 from tests.kubernetes.images import NAME as IMAGE
-from tests.kubernetes.machine import Machine, eventually
+from tests.kubernetes.machine import Machine
 from tests.kubernetes.recovery import object_store
-from tests.kubernetes.release import NAMESPACE, Release, report
+from tests.kubernetes.release import Release, report
 
 
 @contextmanager
@@ -45,15 +44,10 @@ def run_lane(objects: Release, names: Iterable[str]) -> bool:
 
 def install(objects: Release) -> None:
     """Enforce Pod Security `restricted`, and install the manual's release with TLS."""
-    shutil.copytree(manual.ROOT / "helm", objects.directory / "helm")
-    eventually(
-        lambda: objects.api.status("GET", f"{NAMESPACE}/serviceaccounts/default") == 200,
-        "the default service account",
-    )
-    objects.sh("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
+    objects.prepare_namespace()
     assert "violates PodSecurity" in objects.sh(f"kubectl run unconfined --image {IMAGE}", fails=True)
-    objects.sh(manual.block("certs init") + manual.block("certs issue shop"))
-    objects.sh(manual.block("certs issue shop").replace("writer/shop", "writer").replace("shop", "checks"))
+    objects.issue_certificate()
+    objects.sh("raftstorage certs issue checks --role writer")
     objects.sh(f"{manual.span('backup keygen')}; {manual.span('secret generic encryption')}")
     objects.install()
     with objects.root() as root:
@@ -63,12 +57,13 @@ def install(objects: Release) -> None:
 def print_diagnostics(objects: Release) -> None:
     for line in objects.machine.ended():
         print(f"exited unexpectedly: {line}")
-    print(objects.sh("kubectl get pods -o wide; kubectl get events --field-selector type=Warning | tail -n 15"))
     print(
-        objects.sh(
-            "kubectl logs -l app.kubernetes.io/instance --prefix --tail=5 --ignore-errors | cut -c-250 || true"
-        )
+        objects.sh("kubectl get pods -Ao wide; kubectl get events -A --field-selector type=Warning | tail -n 15")
     )
+    logs = (
+        "kubectl logs -n $each -l '!none' --all-containers --prefix --tail=5 --ignore-errors | cut -c-400 || true"
+    )
+    print(objects.sh(f"for each in $(kubectl get ns -o jsonpath='{{..metadata.name}}'); do {logs}; done"))
 
 
 def exit_when_stdin_closes() -> None:
@@ -84,13 +79,11 @@ def main(directory: str, archives: str, *names: str) -> int:
     with step("install"):
         install(objects)
     first, *lanes = ([name for name in lane if name in names] for lane in (EXCLUSIVE, *LANES))
-    if not run_lane(objects, first):
-        return 1
     with (
         object_store(objects) if WITH_OBJECT_STORE & set(names) else nullcontext(),
         ThreadPoolExecutor() as threads,
     ):
-        passed = all(list(threads.map(partial(run_lane, objects), lanes)))
+        passed = run_lane(objects, first) and all(list(threads.map(partial(run_lane, objects), lanes)))
     print("all checks passed" if passed else "a check failed")
     return 0 if passed else 1
 

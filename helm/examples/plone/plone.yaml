@@ -13,6 +13,15 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      initContainers:
+        - name: wait-for-site
+          image: REGISTRY/plone-site:1
+          command: [python, /app/etc/wait_for_site.py]
+          env:
+            - {name: RAFTSTORAGE_URI, value: "raftstorage://objects-raftstorage-write:7441/shop"}
+            - {name: RAFTSTORAGE_TLS, value: /tls}
+          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          volumeMounts: [{name: tls, mountPath: /tls, readOnly: true}, {name: tmp, mountPath: /tmp}]
       containers:
         - name: plone
           image: REGISTRY/plone-site:1
@@ -20,6 +29,10 @@ spec:
             - {name: RAFTSTORAGE_URI, value: "raftstorage://objects-raftstorage-write:7441/shop"}
             - {name: RAFTSTORAGE_TLS, value: /tls}
           ports: [{name: http, containerPort: 8080}]
+          # Keep serving until the Service has stopped sending requests to this pod.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
           startupProbe:
             httpGet: {path: /Plone/ok, port: http}
             periodSeconds: 5

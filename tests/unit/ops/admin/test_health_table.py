@@ -267,6 +267,12 @@ def halt_blob_store(site: Site) -> None:
     TierCluster(site.cluster()).report_halt("another cluster has used the store")
 
 
+def refuse_restore(site: Site) -> None:
+    add_data(site)
+    site.hosting.nodes.stop(1)
+    site.hosting.nodes.start(1, await_restore=True)
+
+
 class Row(NamedTuple):
     """`shown` is a pattern for the findings. `alerts` names all alerts that fire, without their prefix.
 
@@ -352,6 +358,9 @@ TABLE = HEALTHY | {
     ),
     "awaits the chart's restore": Row(
         {"await_restore": True} | CHART, do_nothing, "unavailable", "value restore.from", "AwaitsRestore"
+    ),
+    "the restore was refused": Row(
+        NO_BACKUP | CHART, refuse_restore, "degraded", "restore was refused.*value restore.from", "JobFails"
     ),
     "disk full": Row({"disk_reserve_bytes": 1 << 62}, do_nothing, "unavailable", "lack of disk", "DiskFull"),
     "fenced": Row({}, fence, "unavailable", "has fenced this site", "CommitsRefused"),
