@@ -82,6 +82,9 @@ def decide_bootstrap(states: Mapping[str, PeerState], id_state: NodeIdState) -> 
 class PeerProbe(Protocol):
     """The queries that an empty node sends to the other nodes."""
 
+    #: By address, why a node was unreachable in the last call of `peer_states`.
+    errors: dict[str, str]
+
     async def peer_states(self) -> Mapping[str, PeerState]:
         """Return the current state of every other node, by address."""
 
@@ -103,17 +106,20 @@ async def should_bootstrap(peers: PeerProbe) -> bool:
             action = "bootstrapping" if decided is BootstrapDecision.BOOTSTRAP else "joining"
             log.info("%s the cluster: %s", action, id_state.value if states else "there are no other nodes")
             return decided is BootstrapDecision.BOOTSTRAP
-        remind(
-            f"this node is empty, and is waiting to learn whether a cluster exists: {describe_peer_states(states)}"
-        )
+        waiting = describe_peer_states(states, peers.errors)
+        remind(f"this node is empty, and is waiting to learn whether a cluster exists: {waiting}")
         # Keep the backoff short, so that a first installation is not delayed.
         await asyncio.sleep(backoff_delay(min(attempt, 1)))
     raise AssertionError("unreachable: the retry loop never ends")
 
 
-def describe_peer_states(states: Mapping[str, PeerState]) -> str:
+def describe_peer_states(states: Mapping[str, PeerState], errors: Mapping[str, str]) -> str:
     """Describe the nodes that are not known to be empty, for a log message."""
-    return ", ".join(f"{address} {each.value}" for address, each in states.items() if each is not PeerState.EMPTY)
+    return ", ".join(
+        f"{address} {each.value}" + (f" ({errors[address]})" if address in errors else "")
+        for address, each in states.items()
+        if each is not PeerState.EMPTY
+    )
 
 
 log = logging.getLogger(__name__)
@@ -215,9 +221,11 @@ class _GrpcPeerProbe:
         self._node_id = options.node_id
         self._own = options.advertised
         self._addresses = options.others
+        self.errors: dict[str, str] = {}
 
     async def peer_states(self) -> dict[str, PeerState]:
-        nodes = await identify_nodes(self._addresses)
+        self.errors = {}
+        nodes = await identify_nodes(self._addresses, self.errors)
         return dict.fromkeys(self._addresses, PeerState.UNREACHABLE) | {
             address: PeerState.EMPTY if node.empty else PeerState.IN_CLUSTER for address, node in nodes.items()
         }

@@ -249,13 +249,17 @@ async def identify(address: str, *, retry: bool = True) -> pb.IdentifyReply:
         await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
 
-async def identify_nodes(addresses: Sequence[str]) -> dict[str, pb.IdentifyReply]:
-    """Return the identities of the nodes at `addresses`, omitting nodes that do not respond."""
+async def identify_nodes(
+    addresses: Sequence[str], errors: dict[str, str] | None = None
+) -> dict[str, pb.IdentifyReply]:
+    """Return the identities of the nodes at `addresses`. Nodes that do not respond are added to `errors`."""
 
     async def ask(address: str) -> pb.IdentifyReply | None:
         try:
             return await identify(address, retry=False)
-        except grpc.aio.AioRpcError:
+        except grpc.aio.AioRpcError as error:
+            if errors is not None:
+                errors[address] = error.details() or error.code().name
             return None
 
     replies = await asyncio.gather(*map(ask, addresses))
@@ -270,6 +274,7 @@ class JoiningService(admin_pb2_grpc.AdminServicer):
 
     def __init__(self, instance: str) -> None:
         self._instance = instance
+        self._security = SECURITY.get()
         self._joined: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self.invited: asyncio.Future[tuple[tuple[str, ...], bool]] = asyncio.get_running_loop().create_future()
 
@@ -290,7 +295,8 @@ class JoiningService(admin_pb2_grpc.AdminServicer):
     async def _reject_call(self, request: Any, context: Any) -> Any:
         """Reject a call from an operator, or from a member that does not know yet that this node lost its disk."""
         # `raftstorage status`, also of older releases, matches "in no cluster yet".
-        await context.abort(grpc.StatusCode.UNAVAILABLE, "this node is in no cluster yet")
+        reasons = filter(None, ("this node is in no cluster yet", self._security.find_certificate_problem()))
+        await context.abort(grpc.StatusCode.UNAVAILABLE, ": ".join(reasons))
 
     Status = TransferLeader = ChangeMembers = Verify = Clients = EndClient = _reject_call
     Databases = ChangeDatabases = _reject_call

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from grpc_health.v1 import health_pb2_grpc
+from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
@@ -27,6 +28,7 @@ from raftstorage.proto.transport.tls import (
     TlsError,
     TlsFiles,
     diagnose_own_certificate,
+    lacks_host,
     ssl_context,
 )
 
@@ -47,6 +49,10 @@ class Security:
         plain: Allow plaintext connections.
         exposed: Other machines can reach the port without TLS, and `--insecure` was not given. Causes a warning.
         probes: The host:port of a plaintext health service, for Kubernetes probes, which do not support TLS.
+        host: The host name or IP address that this node advertises.
+        has_peers: Other nodes connect to `host`. Without them, the certificate may lack it, because clients can
+            use another name.
+        helm_release: The node's --helm-release.
 
     Raises:
         TlsError: A TLS file cannot be used.
@@ -61,8 +67,14 @@ class Security:
         plain: bool = True,
         exposed: bool = False,
         probes: str = "",
+        host: str = "",
+        has_peers: bool = False,
+        helm_release: str = "",
     ) -> None:
         self.files = files
+        self._host = (files.server_name if files else "") or host
+        self._has_peers = has_peers
+        self._adviser = Adviser(helm_release)
         #: The credentials that this node uses to connect to other nodes.
         self.access = None if files is None else Access(files, allow_plaintext=plain, is_node=True)
         self._plain = plain
@@ -75,13 +87,24 @@ class Security:
         self._authorizer = Authorizer(self._tokens, plain=plain, revoked=self._revoked)
         if self._is_exposed:
             log.warning("%s", EXPOSED_PORT_WARNING)
+        if problem := self.find_certificate_problem() or self._find_missing_host():
+            log.warning("%s", problem)
 
     @classmethod
     def from_options(cls, options: NodeOptions) -> Security:
         """Build the security settings from a node's options."""
         tls = TlsFiles.from_directory(options.tls) if isinstance(options.tls, Path) else options.tls
         exposed = tls is None and not options.insecure and not is_loopback(options.listen_address)
-        return cls(tls, options.tokens, plain=options.insecure, exposed=exposed, probes=options.health)
+        return cls(
+            tls,
+            options.tokens,
+            plain=options.insecure,
+            exposed=exposed,
+            probes=options.health,
+            host=partition_address(options.advertised)[0],
+            has_peers=bool(options.others or options.standby),
+            helm_release=options.helm_release,
+        )
 
     def create_server(self, max_connections: int) -> Server:
         """Create the gRPC server for this node's port."""
@@ -121,14 +144,31 @@ class Security:
         """Return the certificates of the connected clients. Thread-safe."""
         return self._authorizer.list_client_certificates()
 
+    def find_certificate_problem(self) -> str:
+        """Return why others will reject this node's certificate, with advice, or "" if no reason is known."""
+        if self.files is not None and (reason := diagnose_own_certificate(self.files, as_server=True)):
+            statement = f"nodes and clients will reject this node's certificate ({reason})"
+            return format_problem(statement, "issue a new certificate for the node")
+        return self._find_missing_host() if self._has_peers else ""
+
+    def _find_missing_host(self) -> str:
+        if self.files is None or not self._host or not lacks_host(self.files, self._host):
+            return ""
+        namespace, _, release = self._adviser.helm_release.partition("/")
+        advice = self._adviser.choose(
+            "issue a certificate that lists this name, as with `raftstorage certs issue --host`",
+            chart=f"issue a certificate for the release {release} in the namespace {namespace} "
+            "(docs/operations/kubernetes-tls.md, If the certificate does not fit)",
+        )
+        return format_problem(f"this node's certificate is not valid for its host name {self._host}", advice)
+
     def problems(self) -> list[str]:
         """Return the current security problems for `raftstorage status`, one line each."""
         found = [EXPOSED_PORT_WARNING] if self._is_exposed else []
         if self.access is not None and self.access.material.problem:
             found.append(_describe_unloadable("certificate", self.access.material.problem))
-        elif self.files is not None and (reason := diagnose_own_certificate(self.files, as_server=True)):
-            statement = f"nodes and clients will reject this node's certificate ({reason})"
-            found.append(format_problem(statement, "issue a new certificate for the node"))
+        elif problem := self.find_certificate_problem():
+            found.append(problem)
         self._tokens.reload()  # otherwise the file is only reloaded for callers with a token
         if self._tokens.problem:
             found.append(_describe_unloadable("tokens", self._tokens.problem))

@@ -234,15 +234,26 @@ def diagnose_own_certificate(files: TlsFiles, *, as_server: bool = False, peers:
     return ""
 
 
-def verify_in_memory(trusted: str, certificate: str, key: str, *, as_server: bool = False) -> str:
+def lacks_host(files: TlsFiles, host: str) -> bool:
+    """Return whether parties that connect to `host` are certain to reject our certificate for its names."""
+    if files.certificate is None or files.key is None or files.password is not None:
+        return False
+    with suppress(ValueError, OSError):  # the files are unusable, or `host` is no valid name
+        trusted = pem_text(files.read().certificate)
+        reason = verify_in_memory(trusted, str(files.certificate), str(files.key), as_server=True, host=host)
+        return "mismatch" in reason
+    return False
+
+
+def verify_in_memory(trusted: str, certificate: str, key: str, *, as_server: bool = False, host: str = "") -> str:
     """Return why a party that trusts `trusted` (PEM) rejects the certificate file, or "" if it accepts it.
 
     This runs a TLS handshake in memory. The certificate is verified as a client certificate, and with `as_server`
-    also as a server certificate.
+    also as a server certificate, for `host` if that is given.
     """
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client_context.check_hostname = False
+    client_context.check_hostname = bool(host)
     for context, verifies in ((client_context, as_server), (server_context, True)):
         context.load_cert_chain(certificate, key)
         context.verify_mode = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
@@ -250,7 +261,7 @@ def verify_in_memory(trusted: str, certificate: str, key: str, *, as_server: boo
         context.load_verify_locations(cadata=trusted)
     to, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = server_context.wrap_bio(to, back, server_side=True)
-    client = client_context.wrap_bio(back, to)
+    client = client_context.wrap_bio(back, to, server_hostname=host or None)
     for _ in range(4):
         for side in (client, server):
             try:

@@ -79,6 +79,7 @@ class ScriptedPeers:
     def __init__(self, *rounds: tuple[Sequence[PeerState], NodeIdState]) -> None:
         self._rounds = itertools.chain(rounds, itertools.repeat(rounds[-1]))
         self._id_state = NodeIdState.UNKNOWN
+        self.errors = {"c:1": "a TLS error"}
 
     async def peer_states(self) -> dict[str, PeerState]:
         peer_states, self._id_state = next(self._rounds)
@@ -108,7 +109,7 @@ def test_the_node_waits_until_certain_and_logs_what_it_waits_for(
     leaderless = [PeerState.IN_CLUSTER, PeerState.UNREACHABLE], NodeIdState.UNKNOWN
     assert asyncio.run(should_bootstrap(ScriptedPeers(silent, silent, leaderless, silent, then))) is bootstraps
     (warning,) = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert "c:1 is unreachable" in warning
+    assert "c:1 is unreachable (a TLS error)" in warning
     assert "b:1" not in warning, "a peer that responded must not be reported"
 
 
@@ -140,7 +141,7 @@ def test_the_node_id_state_is_derived_from_the_member_list(
 def test_unreachable_nodes_are_included_in_the_peer_states(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def nodes_at(addresses: Sequence[str]) -> dict[str, pb.IdentifyReply]:
+    async def nodes_at(addresses: Sequence[str], errors: object) -> dict[str, pb.IdentifyReply]:
         return {"b:1": pb.IdentifyReply(empty=True), "d:1": pb.IdentifyReply(cluster_id="c" * 32, node_id=4)}
 
     monkeypatch.setattr(bootstrap, "identify_nodes", nodes_at)
