@@ -6,6 +6,7 @@ The scripts in released Helm charts import this module by name, so it must not m
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,6 +20,7 @@ from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import parse_location
 from raftstorage.proto.databases import DEFAULT_DATABASE, check_name
+from raftstorage.proto.initial_restore import derive_request_id
 from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
 from raftstorage.proto.transport.errors import NotSent
@@ -28,6 +30,10 @@ from raftstorage.proto.util.event_loop import run_coroutine
 if TYPE_CHECKING:
     from .cluster import Cluster
 
+log = logging.getLogger(__name__)
+
+#: A call that finds no leader logs the reasons at this interval, so that a long timeout does not hide them.
+REMIND_SECONDS = 30.0
 #: How long one node may take to respond before the next node is tried. The limit grows by the time that the call
 #: has already waited, so that a slow node can use the whole timeout.
 ATTEMPT_TIMEOUT_SECONDS = 5.0
@@ -108,12 +114,15 @@ class Catalog:
         """
         return self._change(dry_run, drop=pb.DropDatabase(name=name, id=id, force=force))
 
-    def advance_initial_restore(self, state: int) -> pb.DatabasesReply:
-        """Record that the cluster's initial restore has reached an `InitialRestore`. The state never goes back."""
-        return self._change(False, initial_restore=state)
+    def advance_initial_restore(self, state: int, *, source: str = "") -> pb.DatabasesReply:
+        """Record that the cluster's initial restore has reached an `InitialRestore`. The state never goes back.
 
-    def _change(self, dry_run: bool, **change: Any) -> pb.DatabasesReply:
-        request = pb.ChangeDatabasesRequest(request_id=os.urandom(16), dry_run=dry_run, **change)
+        Give `source` only with the last state. The cluster then records which restore it has completed.
+        """
+        return self._change(False, derive_request_id(source) if source else b"", initial_restore=state)
+
+    def _change(self, dry_run: bool, request_id: bytes = b"", **change: Any) -> pb.DatabasesReply:
+        request = pb.ChangeDatabasesRequest(request_id=request_id or os.urandom(16), dry_run=dry_run, **change)
         has_quota = bool(request.create.quota) or request.HasField("set_quota")
         return self._call("ChangeDatabases", request, is_change=not dry_run, has_quota=has_quota)
 
@@ -128,6 +137,7 @@ class Catalog:
         deadline, access = time.monotonic() + self._timeout, resolve_access(self._access)
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         may_have_changed = was_denied = False
+        remind_at = time.monotonic() + REMIND_SECONDS
         leaders: dict[str, ReportedMember] = {}  # by advertised address
         pause = RETRY_SECONDS
         while True:
@@ -173,6 +183,9 @@ class Catalog:
                 raise CatalogRefused(_TOO_OLD_FOR_QUOTAS[1])
             if is_late:
                 raise ClientDisconnected(f"no leader was found ({reasons})")
+            if time.monotonic() >= remind_at:
+                remind_at = time.monotonic() + REMIND_SECONDS
+                log.warning("still waiting for a leader (%s)", reasons)
             was_denied = is_denied
             await asyncio.sleep(min(pause, deadline - time.monotonic()))
             pause = min(2 * pause, MAX_RETRY_SECONDS)

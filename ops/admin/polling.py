@@ -258,8 +258,9 @@ def _require_database(statuses: Sequence[NodeStatus], name: str) -> None:
         return
     if any(status.reply is not None for status in statuses):
         raise CommandError(f"cannot select the database {name!r}: the nodes run a release without named databases")
-    if any(status.error.startswith("NOT_FOUND") for status in statuses):
-        raise CommandError(f"there is no database {name!r}: `raftstorage database list` shows the databases")
+    for status in statuses:
+        if status.error.startswith("NOT_FOUND"):  # the node says why, as when a restore has yet to create it
+            raise CommandError(f"there is no database {name!r} ({status.error.removeprefix('NOT_FOUND: ')})")
 
 
 def query_cluster(addresses: str | None, timeout: float) -> list[NodeStatus]:

@@ -13,12 +13,18 @@ from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
+from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
+
+_REFUSAL_ADVICE = (
+    "Nothing was changed. Use --in-place, or start the nodes with empty directories. On Kubernetes, a release "
+    "reuses the old volumes of its name (docs/operations/kubernetes-operations.md, Restore a backup)"
+)
 
 
 @cli_command
@@ -65,6 +71,15 @@ def restore(
             "clients in. Does nothing if that cluster has been restored.",
         ),
     ] = False,
+    source: Annotated[
+        str,
+        typer.Option(
+            metavar="TEXT",
+            envvar="RAFTSTORAGE_RESTORE_SOURCE",
+            help="With --initial, a description for the cluster to record: the location, and after a space "
+            "whatever else identifies this restore. Nodes compare it with their --restore-source.",
+        ),
+    ] = "",
     allow_empty: Annotated[
         bool, typer.Option("--allow-empty", help="Restore even if the selected state has no transaction.")
     ] = False,
@@ -124,6 +139,7 @@ def restore(
         )
         return
     if initial and not begin_initial_restore(Catalog(to, timeout=wait_timeout)):
+        _require_awaited_restore(to, wait_timeout)
         print_result("the cluster has already been restored; nothing was changed", {"skipped": True}, as_json)
         return
     begun = time.monotonic()
@@ -142,7 +158,8 @@ def restore(
     else:
         tids = restore_to_directory(sources, directory, wait_timeout)
     if initial:
-        Catalog(to, timeout=wait_timeout).advance_initial_restore(pb.RESTORE_COMPLETE)  # this lets clients in
+        # this lets clients in
+        Catalog(to, timeout=wait_timeout).advance_initial_restore(pb.RESTORE_COMPLETE, source=source)
     seconds, last = time.monotonic() - begun, max(tids.values())
     fields: dict[str, Any] = {"last": last.hex(), "seconds": round(seconds, 3)}
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"
@@ -158,6 +175,13 @@ def restore(
     print_result("\n".join([*lines, text]), fields, as_json)
 
 
+def _require_awaited_restore(addresses: str, timeout: float) -> None:
+    """Raise CommandError if the cluster's completed restore is not the restore that its nodes await."""
+    with open_cluster(addresses, "restore", timeout) as cluster:
+        if refusal := cluster.limits.restore_refusal:
+            raise CommandError(f"the restore was refused: {refusal}. {_REFUSAL_ADVICE}")
+
+
 def begin_initial_restore(catalog: Catalog) -> bool:
     """Record that the restore has started. Return False if it is already complete, and must not be repeated."""
     found = catalog.list()
@@ -165,7 +189,7 @@ def begin_initial_restore(catalog: Catalog) -> bool:
         return False
     if not found.awaits_restore:
         raise CommandError(
-            "cannot run the initial restore: the cluster has other data, or its nodes do not have "
-            "--await-restore. Nothing was changed. Restore into a new cluster, or use --in-place"
+            "the restore was refused: the cluster has other data, or its nodes do not have "
+            f"--await-restore. {_REFUSAL_ADVICE}"
         )
     return catalog.advance_initial_restore(pb.RESTORE_STARTED).initial_restore == pb.RESTORE_STARTED
