@@ -45,7 +45,7 @@ class DirectoryStore:
                 raise self.purpose.error(
                     f"{self.name} is a file: a {self.purpose.noun} location must be a directory"
                 )
-        self._unsynced: set[Path] = set()  # files moved in since the last `flush`
+        self._unsynced: set[Path] = set()  # files moved in since the last `flush`, until there are too many
 
     @contextmanager
     def open_writer(self, name: str, size_hint: int = 0) -> Iterator[Writer]:
@@ -121,7 +121,8 @@ class DirectoryStore:
                 if not target.is_file() or target.stat().st_size != path.stat().st_size:
                     raise
                 path.unlink()
-        self._unsynced.add(target)
+        if len(self._unsynced) <= MAX_INDIVIDUAL_SYNCS:
+            self._unsynced.add(target)
 
     def flush(self) -> None:
         taken, self._unsynced = self._unsynced, set()
@@ -156,19 +157,28 @@ class DirectoryStore:
         return None
 
     def files(self, prefix: str) -> Iterator[File]:
-        with self._errors(prefix.rpartition("/")[0]):
-            found: list[Path] = []
-            for directory, folders, names in os.walk(
-                self._path / prefix.rpartition("/")[0], onerror=_raise_unless_missing
-            ):
-                if not prefix.endswith("/"):
-                    folders.clear()
-                    names = [name for name in names if name.startswith(prefix)]
-                found += [Path(directory, name) for name in names if not name.startswith(".")]
-            for path in sorted(found):
-                with suppress(FileNotFoundError):  # the file was deleted after the listing
-                    status = path.stat()
-                    yield File(path.relative_to(self._path).as_posix(), status.st_size, status.st_mtime)
+        directory, separator, start = prefix.rpartition("/")
+        with self._errors(directory):
+            yield from self._list(directory + separator, start, is_recursive=bool(separator and not start))
+
+    def _list(self, directory: str, start: str, *, is_recursive: bool) -> Iterator[File]:
+        """List the files in `directory`, which is empty or ends with "/". One directory at a time is in memory."""
+        path, names = f"{self._path}/{directory}", []
+        with suppress(FileNotFoundError), os.scandir(path) as entries:
+            for entry in entries:
+                if not entry.is_dir():
+                    if entry.name.startswith(start) and not entry.name.startswith("."):
+                        names.append(entry.name)
+                elif is_recursive and not entry.is_symlink():
+                    names.append(f"{entry.name}/")
+        names.sort()
+        for name in names:
+            if name.endswith("/"):
+                yield from self._list(directory + name, "", is_recursive=True)
+                continue
+            with suppress(FileNotFoundError):  # the file was deleted after the listing
+                status = Path(path + name).stat()
+                yield File(directory + name, status.st_size, status.st_mtime)
 
     def names(self) -> list[str]:
         with self._errors(""):
@@ -214,9 +224,3 @@ def _make_directory_durably(path: Path) -> None:
         for each in missing:
             with suppress(PermissionError):  # the parent of the store may be unreadable
                 sync_directory(each.parent)
-
-
-def _raise_unless_missing(error: OSError) -> None:
-    """Handle an error of `os.walk`, treating a missing directory as empty."""
-    if not isinstance(error, FileNotFoundError):
-        raise error
