@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, ClassVar, TypeVar
 
 from raftstorage.ops.supervision import report_progress
 from rich.console import Console
@@ -24,10 +25,20 @@ from rich.progress import (
 
 #: Redrawing takes CPU time away from the command, and from the systems that `bench` and `drill` measure.
 REFRESHES_PER_SECOND = 2
+#: `count_items` reports after this many items, because a report costs more than most items do.
+ITEMS_PER_REPORT = 1000
+
+Item = TypeVar("Item")
 
 
 class TerminalProgress(Progress):
-    """A display with a title, a bar and `columns` for each task. It writes nothing to a pipe or a file."""
+    """A display with a title, a bar and `columns` for each task. It writes nothing to a pipe or a file.
+
+    Every update is also reported to the node that supervises the command. A display that is started within another
+    hides that one until it stops. Only the main thread's displays are drawn.
+    """
+
+    _started: ClassVar[list[TerminalProgress]] = []
 
     def __init__(self, *columns: ProgressColumn, console: Console | None = None) -> None:
         console = console or Console(stderr=True)
@@ -40,8 +51,22 @@ class TerminalProgress(Progress):
             transient=True,
             refresh_per_second=REFRESHES_PER_SECOND,
             redirect_stdout=Console().is_terminal,  # Output that goes to a pipe must not move to standard error.
-            disable=not console.is_terminal,
+            disable=not console.is_terminal or threading.current_thread() is not threading.main_thread(),
         )
+
+    def start(self) -> None:
+        if not self.disable:
+            if self._started:
+                self._started[-1].live.stop()
+            self._started.append(self)
+            super().start()
+
+    def stop(self) -> None:
+        if self in self._started:
+            self._started.remove(self)
+            super().stop()
+            if self._started:
+                self._started[-1].live.start(refresh=True)
 
     def update(self, task_id: TaskID, **changes: Any) -> None:
         report_progress()
@@ -77,3 +102,20 @@ def track_items(title: str, unit: str, total: int) -> Iterator[Callable[[], obje
         update(0, total)
         done = itertools.count(1)
         yield lambda: update(min(next(done), total), total)
+
+
+@contextmanager
+def count_items(
+    title: str, unit: str, items: Iterable[Item], total: int | None = None
+) -> Iterator[Iterator[Item]]:
+    """Show a bar, and yield an iterator over `items` that advances it. This suits millions of quick items."""
+    with TerminalProgress(MofNCompleteColumn(), TextColumn(unit), TimeRemainingColumn()) as progress:
+        task = progress.add_task(title, total=total)
+
+        def iterate() -> Iterator[Item]:
+            for done, item in enumerate(items, 1):
+                yield item
+                if not done % ITEMS_PER_REPORT:
+                    progress.update(task, completed=done)
+
+        yield iterate()
