@@ -8,7 +8,8 @@ import logging
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -18,6 +19,7 @@ from typing import TypeVar
 
 from raftstorage.client.backup.store_clock import list_store_periods
 from raftstorage.proto.periods import AmbiguousTime, Periods, merge_periods, time_to_tid
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     Z64,
@@ -95,6 +97,8 @@ class Archive:
         self.store = store
         self._skip_corrupt = skip_corrupt
         self.cache = BlockCache()
+        #: Receives the size of each read from a segment or blob, in the thread that has made the request.
+        self.on_read: Callable[[int], object] = lambda size: None
         self._segments: dict[str, Segment] = {}
         self.manifest = Manifest(secrets.token_hex(16))
         self.manifest = self.read_latest_manifest() or self.manifest
@@ -261,7 +265,7 @@ class Archive:
     def segment(self, part: SegmentInfo) -> Segment:
         found = self._segments.get(part.name)
         if found is None:
-            found = Segment(self.store, part.name, part.size, part.sha256, self.cache)
+            found = Segment(self.store, part.name, part.size, part.sha256, self.cache, self._count_read)
             directory = found.directory
             if (directory.get("backup"), directory.get("name")) != (self.manifest.backup, part.name):
                 raise found.corruption_error(
@@ -269,6 +273,15 @@ class Archive:
                 )
             self._segments[part.name] = found
         return found
+
+    def _count_read(self, size: int) -> None:
+        self.on_read(size)
+
+    def check_segments(self, parts: Iterable[SegmentInfo]) -> None:
+        """Read whole segments, several at a time. Raises BackupError for the first that is missing or corrupt."""
+        with RequestWindow() as window:
+            opened = ((self.segment(part), part.size) for part in parts)
+            deque(window.map(lambda each: each[0].check(), opened, itemgetter(1)), maxlen=0)
 
     def last_transaction(self, point: bytes) -> bytes:
         """Return the tid of the last transaction up to `point`, or Z64 if there is none.
@@ -353,9 +366,14 @@ class Archive:
         with naming_file(name):
             for data in self.store.stream(name):
                 total.update(data)
+                self.on_read(len(data))
                 yield data
             if self.blob_digest(total.digest()) != digest:
                 raise Corrupt(f"{self.store.name}/{name} is corrupt: its checksum does not match")
+
+    def check_blob(self, digest: bytes) -> None:
+        """Read a whole blob. Raises BackupError if it is missing or corrupt. Thread-safe, like `stream_blob`."""
+        deque(self.stream_blob(digest), maxlen=0)
 
     def require_usable_location(self) -> None:
         """Check the location before the first run. Raises NotEmpty if it contains files but no manifest."""

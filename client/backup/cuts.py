@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import NamedTuple
 
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
 
 from .archive import FUTURE_TOLERANCE_SECONDS, try_create
@@ -210,20 +211,29 @@ class CutFiles:
 
         Cuts from the last `min_age` seconds before the latest cut stay, for readers and copies.
         """
-        latest_time, successor = 0.0, None
-        for position, (number, file) in enumerate(self._files()):
-            latest_time = latest_time or file.time
-            if position >= MIN_RETAINED_CUTS and file.time < latest_time - min_age:
-                try:
-                    members = self._read(number).members
-                except Missing:
-                    continue
-                except CorruptManifest as error:
-                    report_damage(error, "skipping a cut")
-                    continue
-                if members == successor:
-                    yield file
-                successor = members
+
+        def list_old() -> Iterator[tuple[int, File]]:
+            latest_time = 0.0
+            for position, (number, file) in enumerate(self._files()):
+                latest_time = latest_time or file.time
+                if position >= MIN_RETAINED_CUTS and file.time < latest_time - min_age:
+                    yield number, file
+
+        def read(listed: tuple[int, File]) -> Cut | Missing | CorruptManifest:
+            try:
+                return self._read(listed[0])
+            except (Missing, CorruptManifest) as error:
+                return error
+
+        successor = None
+        with RequestWindow() as window:
+            for (_, file), cut in window.map(read, list_old(), lambda listed: listed[1].size):
+                if isinstance(cut, CorruptManifest):
+                    report_damage(cut, "skipping a cut")
+                elif isinstance(cut, Cut):
+                    if cut.members == successor:
+                        yield file
+                    successor = cut.members
 
 
 def _link(latest: Cut, cut: Cut) -> Cut:

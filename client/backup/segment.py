@@ -13,6 +13,8 @@ from binascii import hexlify
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import chain, groupby, islice
 from struct import Struct
@@ -54,6 +56,11 @@ _BLOB = Struct(">32sQ")
 _MAX_COMPRESSION_RATIO = 1 << 15
 #: Size limit of a reader's cache of decompressed frames and index blocks.
 MAX_CACHE_BYTES = 32 << 20
+#: A scan reads adjacent frames or index blocks with one request, up to these sizes. The limit for an index is low
+#: because the indexes of all segments are scanned together.
+MAX_FRAME_REQUEST_BYTES, MAX_INDEX_REQUEST_BYTES = 8 << 20, 256 << 10
+#: When lookups move on to the next index block, this many blocks are read with one request.
+READ_AHEAD_INDEX_BLOCKS = 16
 
 
 class BlobInfo(NamedTuple):
@@ -85,6 +92,20 @@ class TransactionHeader(NamedTuple):
     user: bytes = b""
     description: bytes = b""
     extension: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class OidList(Sequence[bytes]):
+    """Concatenated oids. A pack can collect millions of objects, and a list would need 50 bytes for each."""
+
+    data: bytes
+
+    def __len__(self) -> int:
+        return len(self.data) // 8
+
+    def __getitem__(self, index: Any) -> Any:
+        start = range(0, len(self.data), 8)[index]
+        return self.data[start : start + 8]
 
 
 class PackEvent(NamedTuple):
@@ -272,7 +293,7 @@ def parse_frame(frame: bytes, offset: int = 0, limit: int = sys.maxsize) -> list
         elif kind == "deleted":
             add(Revision(unhex(name), None))
         elif kind == "packed":
-            add(PackEvent(unhex(name), rest[0] == "1", [unhex(oid) for oid in " ".join(rest[1:]).split()]))
+            add(PackEvent(unhex(name), rest[0] == "1", OidList(unhex(" ".join(rest[1:])))))
         else:
             raise ValueError(f"unknown item type {kind[:20]!r}")
     return found
@@ -325,10 +346,16 @@ class IndexEntry(NamedTuple):
 
 
 class Segment:
-    """Reads one segment file. If the file is corrupt, every method raises a BackupError that names it."""
+    """Reads one segment file. If the file is corrupt, every method raises a BackupError that names it.
 
-    def __init__(self, store: Store, name: str, size: int, sha256: str, cache: BlockCache) -> None:
+    `on_read` receives the size of each read. Only `check` and `read_frame` are thread-safe.
+    """
+
+    def __init__(
+        self, store: Store, name: str, size: int, sha256: str, cache: BlockCache, on_read: Callable[[int], object]
+    ) -> None:
         require_zstd(store.name)
+        self._on_read = on_read
         self._store = store
         self.name = name
         self._size = size
@@ -341,11 +368,29 @@ class Segment:
 
     def _read(self, start: int, size: int) -> bytes:
         with naming_file(self.name):
-            return self._store.read(self.name, start, size)
+            data = self._store.read(self.name, start, size)
+        self._on_read(len(data))
+        return data
 
     def _stream(self) -> Iterator[bytes]:
         with naming_file(self.name):
-            yield from self._store.stream(self.name)
+            for data in self._store.stream(self.name):
+                self._on_read(len(data))
+                yield data
+
+    def _read_blocks(self, blocks: Sequence[tuple[Any, int, int]], max_bytes: int) -> Iterator[bytes]:
+        """Yield adjacent frames or index blocks, decompressed. Each is given as a key, an offset and a size.
+
+        The requests double in size up to `max_bytes`, so that a caller that stops early has read little.
+        """
+        number = limit = 0
+        while number < len(blocks):
+            start = blocks[number][1]
+            end = max(number + 1, bisect_right(blocks, start + limit, key=lambda block: block[1] + block[2]))
+            data = self._read(start, blocks[end - 1][1] + blocks[end - 1][2] - start)
+            for _, at, size in blocks[number:end]:
+                yield self._decompress(data[at - start : at - start + size])
+            number, limit = end, min(2 * len(data), max_bytes)
 
     @property
     def directory(self) -> dict[str, Any]:
@@ -383,9 +428,32 @@ class Segment:
         """Return a decompressed frame or index block, using the cache."""
         found = self._cache.get((self.name, at))
         if found is None:
-            found = self._decompress(self._read(at, size))
-            self._cache.put((self.name, at), found)
+            found = self.read_frame(at, size)
+            self.cache_frame(at, found)
         return found
+
+    def read_frame(self, at: int, size: int) -> bytes:
+        """Return a decompressed frame or index block, without using the cache."""
+        return self._decompress(self._read(at, size))
+
+    def cache_frame(self, at: int, frame: bytes) -> None:
+        """Keep the result of `read_frame` for the next calls of `load`."""
+        self._cache.put((self.name, at), frame)
+
+    def is_cached(self, at: int) -> bool:
+        return self._cache.get((self.name, at)) is not None
+
+    def _read_index_block(self, number: int) -> bytes:
+        """Return a block of the object index. For lookups in oid order, the next blocks are cached with it."""
+        blocks = self.directory["objects"]
+        _, start, first_size = blocks[number]
+        if number and not self.is_cached(start) and self.is_cached(blocks[number - 1][1]):
+            ahead = blocks[number : number + READ_AHEAD_INDEX_BLOCKS]
+            data = self._read(start, ahead[-1][1] + ahead[-1][2] - start)
+            for _, at, size in ahead:
+                with suppress(Corrupt):  # only a lookup that needs the block may fail
+                    self.cache_frame(at, self._decompress(data[at - start : at - start + size]))
+        return self._read_cached(start, first_size)
 
     def find(self, oid: bytes, before: bytes) -> IndexEntry | None:
         """Return the index entry of an object's latest revision before the tid `before`, or None."""
@@ -395,8 +463,7 @@ class Segment:
         # Find the last entry below the key. If this block starts with the key, that entry is in the previous
         # block.
         while number >= 0:
-            _, at, size = blocks[number]
-            block = self._read_cached(at, size)
+            block = self._read_index_block(number)
             low, high = 0, len(block) // _INDEX_ENTRY.size
             while low < high:
                 middle = (low + high) // 2
@@ -413,8 +480,8 @@ class Segment:
 
     def index_entries(self) -> Iterator[IndexEntry]:
         """Yield the index entries of all revisions, sorted by oid and tid."""
-        for _, at, size in self.directory["objects"]:
-            yield from map(IndexEntry._make, _INDEX_ENTRY.iter_unpack(self._decompress(self._read(at, size))))
+        for block in self._read_blocks(self.directory["objects"], MAX_INDEX_REQUEST_BYTES):
+            yield from map(IndexEntry._make, _INDEX_ENTRY.iter_unpack(block))
 
     def highest_oid(self) -> bytes:
         """Return the highest oid in the segment, or Z64 if it has no records."""
@@ -423,8 +490,8 @@ class Segment:
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the digest and size of each blob, sorted by digest."""
-        for _, at, size in self.directory["blobs"]:
-            yield from _BLOB.iter_unpack(self._decompress(self._read(at, size)))
+        for block in self._read_blocks(self.directory["blobs"], MAX_INDEX_REQUEST_BYTES):
+            yield from _BLOB.iter_unpack(block)
 
     def load(self, entry: IndexEntry) -> Revision:
         try:
@@ -462,11 +529,11 @@ class Segment:
         while first and frames[first][0] == start:  # the transaction may begin in the previous frame
             first -= 1
         is_in_range = start == Z64
-        for tid, at, size in frames[first:]:
-            if tid > stop:
-                return
-            # Cache only the first frames, so that a long scan does not evict blocks that are reused.
-            frame = self._read_cached(at, size) if tid <= start else self._decompress(self._read(at, size))
+        needed = [frame for frame in frames[first:] if frame[0] <= stop]
+        # Cache only the first frames, so that a long scan does not evict blocks that are reused.
+        cached = (self._read_cached(at, size) for tid, at, size in needed if tid <= start)
+        rest = self._read_blocks([frame for frame in needed if frame[0] > start], MAX_FRAME_REQUEST_BYTES)
+        for frame in chain(cached, rest):
             for item in self._parse(frame):
                 if type(item) is TransactionHeader:
                     if item.tid > stop:
@@ -481,12 +548,11 @@ class Segment:
         except (ValueError, IndexError, KeyError) as error:
             raise self.corruption_error(str(error)) from None
 
-    def check(self, on_progress: Callable[[], object] = lambda: None) -> None:
+    def check(self) -> None:
         """Read the file and compare its checksum, without decompressing it."""
         total = hashlib.sha256()
         for data in self._stream():
             total.update(data)
-            on_progress()
         if total.hexdigest() != self._sha256:
             raise self.corruption_error("its checksum does not match the manifest")
 

@@ -10,7 +10,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from functools import reduce
 from itertools import chain, pairwise
@@ -258,7 +258,6 @@ class BackupSet(SetIndex):
         *,
         after_run: bool = False,
         keep_from: bytes = MAX_TID,
-        on_progress: Callable[[int, int], object] = lambda *_: None,
     ) -> None:
         """Prune one database of the latest cut. See `prune.prune` for the arguments.
 
@@ -267,7 +266,7 @@ class BackupSet(SetIndex):
         """
         now = min(time.time() if now is None else now, cut.time)
         archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after, keep_from)
-        prune(archive, keep, now, after_run=after_run, keep_from=keep_from, on_progress=on_progress)
+        prune(archive, keep, now, after_run=after_run, keep_from=keep_from)
 
     def preview(
         self, cut: Cut, entry: CutEntry, keep: Retention, keep_from: bytes = MAX_TID, *, is_confirmed: bool = False

@@ -3,6 +3,12 @@
 `delete_files` is the only function that deletes a manifest, segment, blob or cut. It first reads the files that
 replace them. If one of those is missing or corrupt, it deletes nothing, and the backup job repairs that file
 (see `repair.py`).
+
+Deletions of one kind of file overlap, because any subset of the obsolete files may be left. These orderings hold:
+
+- A deletion starts only after the files that replace it were read.
+- All deletions of one kind end before the next kind begins: segments, then blobs, then manifests.
+- The check that no run has uploaded a blob again comes directly before that blob's deletion.
 """
 
 from __future__ import annotations
@@ -11,17 +17,19 @@ import heapq
 import logging
 import re
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.cuts import CutFiles
 from raftstorage.client.backup.manifest import BLOBS, SEGMENTS, SegmentInfo, blob_name, read_manifest
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Missing, Refused, Unavailable
+from raftstorage.ops.backups.reads import track_reads
+from raftstorage.ops.output.progress import count_items
 from raftstorage.ops.supervision import report_progress
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, Z64
 
 log = logging.getLogger(__name__)
@@ -59,26 +67,39 @@ def delete_files(archive: Archive, files: Iterable[File], *, are_own: bool = Fal
     """
     published_at = next((file.time for _, file in archive.list_manifests()), 0.0)
     verified_after = MAX_TID  # the listed segments are intact from this tid on
-    refusals: Counter[str] = Counter()  # consecutive refusals, by the kind of file
+    refusals = 0  # consecutive refusals for the current kind of file
     refusal: Refused | None = None
-    for file in files:
-        kind = re.split("[/-]", file.name)[0]
-        if refusals[kind] >= MAX_CONSECUTIVE_REFUSALS:
-            continue
-        if not are_own:
-            if (after := _first_dependent_tid(file)) < verified_after:
-                for part in archive.manifest.parts:
-                    if after < part.last <= verified_after:
-                        archive.segment(part).check(report_progress)
+
+    def verify_replacements(same_kind: Iterable[File]) -> Iterator[File]:
+        nonlocal verified_after
+        for file in same_kind:
+            if refusals >= MAX_CONSECUTIVE_REFUSALS:
+                return
+            if not are_own and (after := _first_dependent_tid(file)) < verified_after:
+                parts = [part for part in archive.manifest.parts if after < part.last <= verified_after]
+                with track_reads(archive, "verifying before deleting", parts):
+                    archive.check_segments(parts)
                 verified_after = after
-            if _may_be_in_use(archive, file, published_at):
-                continue
+            yield file
+
+    def delete(file: File) -> Refused | None:
         try:
-            archive.store.remove(file.name)
-            refusals[kind] = 0
+            if are_own or not _may_be_in_use(archive, file, published_at):
+                archive.store.remove(file.name)
         except Refused as error:
-            refusals[kind] += 1
-            refusal = refusal or error
+            return error
+        return None
+
+    for kind, same_kind in groupby(files, key=lambda file: re.split("[/-]", file.name)[0]):
+        refusals = 0
+        with (
+            RequestWindow() as window,
+            count_items(
+                f"deleting from {kind}", "files", window.map(delete, verify_replacements(same_kind))
+            ) as results,
+        ):
+            for _, error in results:
+                refusals, refusal = refusals + 1 if error else 0, refusal or error
     if refusal is not None and not is_deletion_refused(archive):
         log.warning(
             "the store refused to delete obsolete backup files (%s). The backup is intact, and later runs try "
@@ -200,10 +221,12 @@ def read_old_parts(archive: Archive, manifest: File) -> Sequence[SegmentInfo]:
 
 def _obsolete_blobs(archive: Archive, protected: set[SegmentInfo], since: float) -> Iterator[File]:
     # A recent blob may belong to a segment that another run has not published yet.
-    old = (file for file in archive.store.files(BLOBS) if file.time < since)
     needed = map(blob_name, heapq.merge(*(_blob_digests(archive, part) for part in protected)))
     name: str | None = ""
-    for file in old:
+    for file in archive.store.files(BLOBS):
+        report_progress()
+        if file.time >= since:
+            continue
         while name is not None and name < file.name:
             name = next(needed, None)
         if name != file.name and _BLOB.fullmatch(file.name):

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from itertools import groupby
 
+from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
@@ -16,8 +17,10 @@ from raftstorage.client.storage.errors import InvalidRequest, RecordTooLarge
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.reads import track_reads
 from raftstorage.ops.backups.restore import find_last_restored, restore_transactions
 from raftstorage.ops.connect.ancestry import find_in_both, may_have_collected, read_position
+from raftstorage.ops.output.progress import count_items
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.epochs import Ancestry, compare
@@ -133,26 +136,27 @@ def _has_earlier_records(source: RestorePoint, target: Cluster, last: bytes) -> 
     """
     archive = source.archive
     target.wait_for_replicas()
-    packed, missing = SnapshotReader(target, last).last_pack_tid(), set[bytes]()
+    packed = SnapshotReader(target, last).last_pack_tid()
     # The oids of a packed transaction include those of its removed records.
     pages = TransactionReader(target, last, on_pack="raise").pages(next_tid(Z64), last, only_oids=packed <= Z64)
     transactions = groupby((each for page in pages for each in page.transactions), key=lambda each: each.tid)
     stored = ((tid, {record.oid for each in pieces for record in each.records}) for tid, pieces in transactions)
     saved_tid = stored_tid = Z64
     oids: set[bytes] = set()
-    for part in archive.manifest.restore_chain(source.point):
-        for item in archive.segment(part).items(next_tid(part.after), last) if part.after < last else ():
+    revisions = ExternalSorter(17)  # the oid and tid of each revision up to `packed`, and whether it is missing
+    parts = [part for part in archive.manifest.restore_chain(source.point) if part.after < last]
+    with track_reads(archive, "comparing with the earlier restore", parts):
+        for item in (item for part in parts for item in archive.segment(part).items(next_tid(part.after), last)):
             if isinstance(item, TransactionHeader):
                 saved_tid = item.tid
                 while stored_tid < saved_tid:
                     stored_tid, oids = next(stored, (MAX_TID, set()))
             elif isinstance(item, Revision):
                 is_stored = stored_tid == saved_tid and item.oid in oids
-                if saved_tid > packed:
-                    if not is_stored:
-                        return False
-                elif is_stored or item.data is None:
-                    missing.discard(item.oid)
-                else:
-                    missing.add(item.oid)
-    return not missing
+                if saved_tid <= packed:
+                    revisions.add(item.oid + saved_tid + bytes([not is_stored and item.data is not None]))
+                    revisions.spill_if_full()
+                elif not is_stored:
+                    return False
+    with count_items("comparing with the earlier restore", "records", revisions, len(revisions)) as entries:
+        return not any(max(same)[-1] for _, same in groupby(entries, key=lambda entry: entry[:8]))

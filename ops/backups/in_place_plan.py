@@ -10,11 +10,12 @@ import hashlib
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from struct import Struct
-from typing import IO
+from typing import IO, NamedTuple
 
 from raftstorage.client.backup.external_sort import ExternalSorter
-from raftstorage.client.backup.segment import BlobInfo, IndexEntry, Revision
+from raftstorage.client.backup.segment import FRAME_BYTES, BlobInfo, IndexEntry, Revision, Segment
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls import gc_marker
@@ -38,8 +39,10 @@ from raftstorage.node.diagnostics.status import class_name
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.compaction import Slice, collected_objects, entries_by_object
 from raftstorage.ops.backups.gc_mark import has_backup_mark
-from raftstorage.ops.backups.restore import download_blob
+from raftstorage.ops.backups.reads import download_blob, measure_item, track_reads
+from raftstorage.ops.output.progress import count_items, track_items
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import Z64, next_tid
 
 #: The plan counts objects by class for at most this many classes.
@@ -55,6 +58,24 @@ _OID_PAGE_BITS = 10
 
 class PlanOutdated(Exception):
     """A pack or a rollback has invalidated the plan. Nothing was changed."""
+
+
+class _Lookup(NamedTuple):
+    """A candidate and the offset and size of its frame. `segment` is None unless the frame must be read."""
+
+    candidate: bytes
+    segment: Segment | None
+    frame: int
+    size: int
+
+
+class _Loaded(NamedTuple):
+    """A candidate with its tid, its saved revision, and the digest of the object's current record."""
+
+    candidate: bytes
+    tid: bytes
+    revision: Revision
+    current_digest: bytes
 
 
 class _OidSet:
@@ -105,6 +126,7 @@ class RestorePlan:
         self._settled = _OidSet()  # objects whose later changes do not affect the plan
         self._parts = SpooledParts()
         self._unstaged_blobs = ExternalSorter(_CANDIDATE.size)
+        self._downloaded: IO[bytes] | None = None
         self.copier = BlobCopier(target, self)
 
     def compare(self, on_object: Callable[[], object] = lambda: None) -> None:
@@ -124,23 +146,34 @@ class RestorePlan:
         candidates, self._unstaged_blobs = self._unstaged_blobs, ExternalSorter(_CANDIDATE.size)
         reader = SnapshotReader(self.target, self.last_tid)
         pending: deque[SmallUpload] = deque()
-        for candidate in candidates:
-            tid, revision, _ = self._load(candidate)
-            info = _blob_info(revision)
-            blob, upload = pb.Blob(same_as=tid, size=info.size, crc32c=info.crc32c), None
-            if reader.blob_info(revision.oid, tid) != (info.size, info.crc32c):
+
+        def download_if_needed(loaded: _Loaded) -> IO[bytes] | None:
+            info = _blob_info(loaded.revision)
+            is_stored = reader.blob_info(loaded.revision.oid, loaded.tid) == (info.size, info.crc32c)
+            return None if is_stored else download_blob(self.source.archive, info)
+
+        if not len(candidates):
+            return
+        with RequestWindow() as window, track_items("uploading", "blobs", len(candidates)) as advance:
+            files = window.map(
+                download_if_needed, self._load_all(candidates), lambda each: measure_item(each.revision)
+            )
+            for (_, tid, revision, _), file in files:
+                info, self._downloaded = _blob_info(revision), file
+                blob = pb.Blob(same_as=tid, size=info.size, crc32c=info.crc32c)
                 blob, upload = self.copier.upload_blob(revision) or (blob, None)
-            if upload is not None:
-                pending.append(upload)
-            if len(pending) > MAX_PENDING_UPLOADS:
-                pending.popleft().wait()
-            self._parts.add(Record(revision.oid, data=revision.data or b"", blob=blob))
+                if upload is not None:
+                    pending.append(upload)
+                if len(pending) > MAX_PENDING_UPLOADS:
+                    pending.popleft().wait()
+                self._parts.add(Record(revision.oid, data=revision.data or b"", blob=blob))
+                advance()
         for each in pending:
             each.wait()
 
-    def blob_of(self, revision: Revision) -> IO[bytes]:
-        """Download a revision's blob for `BlobCopier`."""
-        return download_blob(self.source.archive, _blob_info(revision))
+    def blob_of(self, revision: Revision) -> IO[bytes] | None:
+        """Give `BlobCopier` the blob that `stage_blobs` has downloaded, or None if the database has the blob."""
+        return self._downloaded
 
     def build_commit(self, description: str) -> Participant:
         """Return the commit, which succeeds only if the database is still as the plan has seen it."""
@@ -246,8 +279,10 @@ class RestorePlan:
     def _read_saved_objects(self) -> Iterator[IndexEntry]:
         _, archive, point = self.source
         slices = [Slice.of(part) for part in self._chain]
-        collected = collected_objects(archive, slices, point, includes_final_packs=False)
-        garbage = None if archive.manifest.packed == Z64 else next(collected, None)
+        collected, garbage = collected_objects(archive, slices, point, includes_final_packs=False), None
+        if archive.manifest.packed != Z64:
+            with track_reads(archive, "finding collected objects", self._chain):
+                garbage = next(collected, None)
         for oid, entries in entries_by_object(archive, slices, point):
             entry = max(entries)
             while garbage is not None and garbage[0] < oid:
@@ -266,8 +301,41 @@ class RestorePlan:
             except DAMAGE_ERRORS as error:
                 self._use_new_chain(error)
 
-    def _load(self, candidate: bytes) -> tuple[bytes, Revision, bytes]:
-        """Return a candidate's tid, its revision, and the digest of the current record."""
+    def _load_all(self, candidates: Iterable[bytes]) -> Iterator[_Loaded]:
+        """Load candidates that are in file order, and read their frames ahead."""
+
+        def find_new_frames() -> Iterator[_Lookup]:
+            previous = None
+            for candidate in candidates:
+                tid, frame, size, *_ = _CANDIDATE.unpack(candidate)
+                segment = None
+                if not self._has_new_chain:
+                    with suppress(*DAMAGE_ERRORS):  # `_load` finds the same error, and handles it
+                        segment = self._find_segment(tid)
+                is_new = segment and (segment, frame) != previous and not segment.is_cached(frame)
+                previous = segment, frame
+                yield _Lookup(candidate, segment if is_new else None, frame, size)
+
+        def read_frame(lookup: _Lookup) -> bytes | None:
+            with suppress(*DAMAGE_ERRORS):
+                return lookup.segment.read_frame(lookup.frame, lookup.size) if lookup.segment else None
+            return None
+
+        with RequestWindow() as window:
+            for lookup, frame in window.map_where(
+                lambda each: each.segment,
+                read_frame,
+                find_new_frames(),
+                lambda each: FRAME_BYTES if each.segment else 0,
+            ):
+                if lookup.segment and frame:
+                    lookup.segment.cache_frame(lookup.frame, frame)
+                yield self._load(lookup.candidate)
+
+    def _find_segment(self, tid: bytes) -> Segment:
+        return self.source.archive.segment(next(part for part in self._chain if tid <= part.last))
+
+    def _load(self, candidate: bytes) -> _Loaded:
         tid, frame, size, offset, oid, digest = _CANDIDATE.unpack(candidate)
         entry: IndexEntry | None = IndexEntry(oid, tid, frame, size, offset, deleted=False)
         while True:
@@ -276,8 +344,7 @@ class RestorePlan:
             if entry is None or entry.tid != tid:
                 raise BackupError("the backup was pruned during the restore. Nothing was changed. Run it again")
             try:
-                segment = self.source.archive.segment(next(part for part in self._chain if tid <= part.last))
-                return tid, segment.load(entry), digest
+                return _Loaded(candidate, tid, self._find_segment(tid).load(entry), digest)
             except DAMAGE_ERRORS as error:
                 self._use_new_chain(error)
 
@@ -286,18 +353,23 @@ class RestorePlan:
         for candidate in candidates:
             in_file_order.add(candidate)
             in_file_order.spill_if_full()
-        for candidate in in_file_order:
-            _, (oid, saved, _, blob), current_digest = self._load(candidate)
-            data = saved or b""
-            if oid == Z64 and self.is_referenced and not gc_marker.is_marked_root(data):
-                data = gc_marker.add_mark(data) or data  # older clients look for the mark only in the root
-            if blob is not None:
-                self._count(oid, data, blob)
-                self._unstaged_blobs.add(candidate)
-                self._unstaged_blobs.spill_if_full()
-            elif _digest(data) != current_digest:
-                self._count(oid, data, None)
-                self._parts.add(Record(oid, data=data))
+        if len(in_file_order):
+            with count_items("reading", "records", self._load_all(in_file_order), len(in_file_order)) as loaded:
+                for each in loaded:
+                    self._add_record(each)
+
+    def _add_record(self, loaded: _Loaded) -> None:
+        oid, saved, _, blob = loaded.revision
+        data = saved or b""
+        if oid == Z64 and self.is_referenced and not gc_marker.is_marked_root(data):
+            data = gc_marker.add_mark(data) or data  # older clients look for the mark only in the root
+        if blob is not None:
+            self._count(oid, data, blob)
+            self._unstaged_blobs.add(loaded.candidate)
+            self._unstaged_blobs.spill_if_full()
+        elif _digest(data) != loaded.current_digest:
+            self._count(oid, data, None)
+            self._parts.add(Record(oid, data=data))
 
     def _count(self, oid: bytes, data: bytes, blob: BlobInfo | None) -> None:
         """Record that the plan writes an object, and check the cluster's limits."""

@@ -6,7 +6,8 @@ import errno
 import heapq
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -19,12 +20,15 @@ from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt
 from raftstorage.ops.backups.cleanup import delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, Step, plan_prune
-from raftstorage.ops.supervision import limit_time, report_error, report_progress
+from raftstorage.ops.backups.reads import track_reads
+from raftstorage.ops.output.progress import count_items
+from raftstorage.ops.supervision import limit_time, report_error
 from raftstorage.proto.delays import MAX_DELAY_SECONDS, find_period_delay, format_warning
 from raftstorage.proto.periods import Periods, find_cutoff, list_unconfirmed
 from raftstorage.proto.settings.retention import Retention as Retention
 from raftstorage.proto.settings.retention import parse_retention as parse_retention
 from raftstorage.proto.storage_pb2 import Delay
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     MAX_TID,
@@ -67,14 +71,16 @@ class Preview(NamedTuple):
         kept: The first and last transaction of each span of points in time that would stay.
         dropped: The same for the spans that would be dropped.
         max_written_bytes: An upper estimate of the size of the new segments.
-        deleted: Obsolete files that would be deleted immediately.
+        deleted_files: The number of obsolete files that would be deleted immediately.
+        deleted_bytes: Their size.
     """
 
     reference_time: float
     kept: Sequence[tuple[bytes, bytes]]
     dropped: Sequence[tuple[bytes, bytes]]
     max_written_bytes: int
-    deleted: Sequence[File]
+    deleted_files: int
+    deleted_bytes: int
 
 
 def preview(
@@ -90,7 +96,12 @@ def preview(
     `is_confirmed` assumes that an operator has just confirmed the time.
     """
     clock = time.time()
-    deleted = list(find_obsolete_files(archive, clock, with_blobs=True))
+    deleted_files = deleted_bytes = 0
+    with count_items(
+        "finding obsolete files", "files", find_obsolete_files(archive, clock, with_blobs=True)
+    ) as files:
+        for file in files:
+            deleted_files, deleted_bytes = deleted_files + 1, deleted_bytes + file.size
     plan, reference_time, _ = _plan(archive, keep, clock if now is None else now, keep_from, clock * is_confirmed)
     before = kept = [(first, last) for first, last, _ in archive.spans()]
     if plan.steps:
@@ -98,7 +109,7 @@ def preview(
         kept = [(step.point, step.point) for step in plan.steps[:-1]]
         kept += [(max(first, cutoff), last) for first, last in before if last >= cutoff]
     dropped = [span for first, last in before for span in _subtract(archive, first, last, kept)]
-    return Preview(reference_time, kept, dropped, _max_bytes(plan), deleted)
+    return Preview(reference_time, kept, dropped, _max_bytes(plan), deleted_files, deleted_bytes)
 
 
 def _subtract(
@@ -122,7 +133,6 @@ def prune(
     *,
     after_run: bool = False,
     keep_from: bytes = MAX_TID,
-    on_progress: Callable[[int, int], object] = lambda *_: None,
 ) -> None:
     """Drop the points in time that `keep` does not cover. The latest one always stays.
 
@@ -136,7 +146,6 @@ def prune(
         after_run: A backup run has just recorded the database's time. That time then also limits the age of
             files, and a large backup that was pruned recently is left alone.
         keep_from: Every point in time from this tid on stays, whatever the rule.
-        on_progress: Called with the number of new segments written so far, and their total.
 
     Raises:
         BackupError: A file is missing or corrupt, or the new segments cannot be written. No point in time was
@@ -151,7 +160,8 @@ def prune(
         if is_large and 0 <= clock - manifest.pruned < MIN_PRUNE_INTERVAL_SECONDS:
             return
     try:
-        delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True))
+        with track_reads(archive, "finding obsolete files"):
+            delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True))
         archive.store.remove_partial_files()
     except DAMAGE_ERRORS as error:
         raise _prune_failed(archive, error) from error
@@ -165,13 +175,11 @@ def prune(
         return
 
     new: list[SegmentInfo] = []
-    total = sum(not step.is_thinned for step in plan.steps) + len(plan.tails)
     try:
-        on_progress(0, total)
-        for part in _write(archive, plan):
-            new.append(part)
-            on_progress(len(new), total)
-        _check_restorable(archive, replace(manifest, parts=[*plan.kept, *new]), plan)
+        with track_reads(archive, "pruning"):
+            new += _write(archive, plan)  # after an error, this has the segments that were written
+        with track_reads(archive, "verifying the result"):
+            _check_restorable(archive, replace(manifest, parts=[*plan.kept, *new]), plan)
     except BackupError as error:
         with suppress(BackupError):  # if this fails, a later cleanup deletes the new segments
             delete_files(archive, [File(part.name, part.size, clock) for part in new], are_own=True)
@@ -313,8 +321,7 @@ def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
     """
     if not pruned.can_restore(plan.required):
         raise BackupError("the result would lack a point in time that must be kept. Please report this bug")
-    for part in pruned.parts:
-        archive.segment(part).check()
+    archive.check_segments(pruned.parts)
     files = archive.store.files(BLOBS)
     file = File("", 0, 0.0)
     for digest, size in heapq.merge(*(archive.segment(part).blobs() for part in pruned.parts if part.blobs)):
@@ -323,27 +330,26 @@ def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
             file = next(files, File(name, -1, 0.0))
         if (file.name, file.size) != (name, size):
             raise Missing(f"{archive.store.name}/{name} is missing or truncated", file=name)
-    for step in (step for step in plan.steps if not step.is_thinned):
-        for digest in _list_new_blobs(archive, pruned, step):
-            for _ in archive.stream_blob(digest):
-                report_progress()
+    blobs = (blob for step in plan.steps if not step.is_thinned for blob in _list_new_blobs(archive, pruned, step))
+    with RequestWindow() as window:
+        deque(window.map(lambda blob: archive.check_blob(blob[0]), blobs, lambda blob: blob[1]), maxlen=0)
     # If the prune has taken longer than the grace period, another run may have deleted its unpublished segments.
     for part in set(pruned.parts) - set(plan.kept):
         if archive.store.stat(part.name) is None:
             raise BackupError(f"{archive.store.name}/{part.name} was deleted by another run")
 
 
-def _list_new_blobs(archive: Archive, pruned: Manifest, step: Step) -> Iterator[bytes]:
-    """Yield the digests of the blobs that a rewritten step has gained since the first point that it drops."""
+def _list_new_blobs(archive: Archive, pruned: Manifest, step: Step) -> Iterator[tuple[bytes, int]]:
+    """Yield the digest and size of each blob that a rewritten step has gained since its first dropped point."""
     first = step.slices[0].part
     new = [part for part in pruned.parts if part.thinned and part.last == step.slices[-1].last][-1]
     known = (digest for digest, _ in (archive.segment(first).blobs() if first.thinned else ()))
     old: bytes | None = b""
-    for digest, _ in archive.segment(new).blobs():
+    for digest, size in archive.segment(new).blobs():
         while old is not None and old < digest:
             old = next(known, None)
         if old != digest:
-            yield digest
+            yield digest, size
 
 
 def _max_bytes(plan: Plan) -> int:
@@ -360,7 +366,8 @@ def _prune_failed(archive: Archive, error: BackupError, plan: Plan | None = None
         advice = f"Move that file away, because a backup run does not read blobs. {advice}"
     if plan is not None and _is_out_of_space(error):
         steps = (step for step in plan.steps if not step.is_thinned)
-        estimate = sum(estimate_thinned_bytes(archive, step.slices, step.point) for step in steps)
+        with track_reads(archive, "reading indexes"):
+            estimate = sum(estimate_thinned_bytes(archive, step.slices, step.point) for step in steps)
         estimate = min(estimate + sum(tail.part.size for tail in plan.tails), _max_bytes(plan))
         advice = (
             "A prune writes new segments before the old ones are deleted, and needs about "

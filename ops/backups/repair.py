@@ -7,28 +7,36 @@ from __future__ import annotations
 
 import heapq
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby, islice
+from operator import itemgetter
+from struct import Struct
 
 from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.cleanup import read_old_parts
 from raftstorage.ops.backups.compaction import Slice, write_segment
+from raftstorage.ops.backups.reads import BLOB_ENTRY, sort_blobs, track_reads
 from raftstorage.ops.backups.source_site import check_history
 from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
 from raftstorage.ops.connect.ancestry import read_position
+from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.supervision import report_progress
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, Z64, previous_tid
 
 log = logging.getLogger(__name__)
 
 #: A repair looks for superseded segments in this many of the latest manifests.
 MAX_SEARCHED_MANIFESTS = 500
+#: A revision with a blob: the blob's digest and size, the tid, and the oid.
+_BLOB_USE = Struct(">32sQ8s8s")
 
 
 class FileCheck:
@@ -65,18 +73,23 @@ class FileCheck:
         `reads_after`.
         """
         self._archive.refresh()
-        parts = self._archive.manifest.parts
-        damaged = [part for part in parts if self._is_damaged(part, part.after >= reads_after)]
-        self.pending |= {part.name: max(part.after, part.restorable_from) for part in damaged}
-        for part in damaged:
-            self._rewrite_segment(part)
-        self._repair_blobs()
+        with track_reads(self._archive, "checking files"):
+            damaged = self._find_damaged(self._archive.manifest.parts, reads_after)
+            self.pending |= {part.name: max(part.after, part.restorable_from) for part in damaged}
+            for part in damaged:
+                self._rewrite_segment(part)
+            self._repair_blobs()
 
-    def _is_damaged(self, part: SegmentInfo, reads_segment: bool = True) -> bool:
-        if not reads_segment:
-            return not self._exists(part.name, part.size)
+    def _find_damaged(self, parts: Collection[SegmentInfo], reads_after: bytes) -> list[SegmentInfo]:
+        """Return the missing and corrupt segments. Those that begin before `reads_after` are not read."""
+        unread = [part for part in parts if part.after < reads_after]
+        with RequestWindow() as window:
+            exists = dict(window.map(lambda part: self._exists(part.name, part.size), unread))
+        return [part for part in parts if (not exists[part] if part in exists else self._is_damaged(part))]
+
+    def _is_damaged(self, part: SegmentInfo) -> bool:
         try:
-            self._archive.segment(part).check(report_progress)
+            self._archive.segment(part).check()
         except Unavailable:
             raise
         except DAMAGE_ERRORS:
@@ -95,8 +108,7 @@ class FileCheck:
         if blob_name(digest) not in self._suspect_blobs:
             return self._exists(blob_name(digest), size)
         try:
-            for _ in self._archive.stream_blob(digest):
-                report_progress()
+            self._archive.check_blob(digest)
         except DAMAGE_ERRORS:
             return False
         return True
@@ -144,7 +156,9 @@ class FileCheck:
         """Return the longest chain of intact segments that `part` has replaced, from its beginning."""
         archive = self._archive
         manifests = islice(archive.list_manifests(), MAX_SEARCHED_MANIFESTS)
-        known = {each for _, file in manifests for each in read_old_parts(archive, file)} - {part}
+        with RequestWindow() as window:
+            listed = window.map(lambda manifest: read_old_parts(archive, manifest[1]), manifests)
+            known = {each for _, parts in listed for each in parts} - {part}
         chains: dict[bytes, list[SegmentInfo]] = {part.after: []}
         for each in sorted(known, key=lambda each: (each.after, each.name)):
             is_useful = each.after in chains and each.last not in chains and each.last <= part.last
@@ -157,43 +171,66 @@ class FileCheck:
     def _repair_blobs(self) -> None:
         archive = self._archive
         failed: list[SegmentInfo] = []
-        sizes = dict(self._unlisted_blobs(failed))
+        unlisted = sort_blobs(self._unlisted_blobs(failed))
         for part in filter(self._is_damaged, failed):
             self._rewrite_segment(part)
-        lost = {digest for digest, size in sizes.items() if not self._has_blob(digest, size)}
-        if not lost:
+        lost = sort_blobs(self._find_lost(unlisted))
+        if not len(lost):
             return
         parts = [
             part
             for part in self._segments_with_blobs()
-            if any(digest in lost for digest, _ in archive.segment(part).blobs())
+            if any(_select_blobs((BLOB_ENTRY.pack(*each) for each in archive.segment(part).blobs()), lost))
         ]
         self.pending |= {part.name: part.after for part in parts}
         if self._cluster is not None:
             check_history(archive, self._cluster, read_position(self._cluster))
-        tids: dict[bytes, bytes] = {}  # the first transaction that needs each of the blobs
+        uses = ExternalSorter(_BLOB_USE.size)
         for part in parts:
             if self._is_damaged(part):
                 self._rewrite_segment(part)  # this uploads its blobs too
             elif part.name not in self._skipped:
-                self._rewrite_blobs(part, lost, tids)
+                self._add_blob_uses(part, uses)
+        if self._cluster is not None:
+            self._rewrite_blobs(self._cluster, _select_blobs(uses, lost), len(lost))
         archive.store.flush()
         self.pending.clear()
-        lost = {each for each in lost if not self._has_blob(each, sizes[each])}
-        self.lost += sorted(map(blob_name, lost))
-        self._first_lost_blob = min((tid for each, tid in tids.items() if each in lost), default=MAX_TID)
+        lost = sort_blobs(self._find_lost(lost))
+        self.lost += (blob_name(digest) for digest, _ in map(BLOB_ENTRY.unpack, lost))
+        tids = (tid for _, _, tid, _ in map(_BLOB_USE.unpack, _select_blobs(uses, lost)))
+        self._first_lost_blob = min(tids, default=MAX_TID)
 
-    def _rewrite_blobs(self, part: SegmentInfo, lost: set[bytes], tids: dict[bytes, bytes]) -> None:
-        """Upload the segment's blobs whose digests are in `lost` again, and remove those digests from the set."""
-        archive, cluster, tid = self._archive, self._cluster, b""
-        for item in archive.segment(part).read_all():
+    def _find_lost(self, blobs: ExternalSorter) -> Iterator[tuple[bytes, int]]:
+        """Yield the digest and size of each of `blobs` that is missing or corrupt."""
+        with RequestWindow() as window, track_items("checking blobs", "blobs", len(blobs)) as advance:
+            for blob, is_intact in window.map(
+                lambda blob: self._has_blob(*blob), map(BLOB_ENTRY.unpack, blobs), itemgetter(1)
+            ):
+                advance()
+                if not is_intact:
+                    yield blob
+
+    def _add_blob_uses(self, part: SegmentInfo, uses: ExternalSorter) -> None:
+        tid = b""
+        for item in self._archive.segment(part).read_all():
             if isinstance(item, TransactionHeader):
                 tid = item.tid
-            elif isinstance(item, Revision) and (blob := item.blob) and blob.digest in lost:
-                tids[blob.digest] = min(tid, tids.get(blob.digest, tid))
-                if cluster is not None and recopy_blob(archive, cluster, item.oid, tid, blob):
-                    lost.remove(blob.digest)
-                    self._log_rewrite(blob_name(blob.digest))
+            elif isinstance(item, Revision) and item.blob:
+                uses.add(_BLOB_USE.pack(item.blob.digest, item.blob.size, tid, item.oid))
+                uses.spill_if_full()
+
+    def _rewrite_blobs(self, cluster: Cluster, uses: Iterable[bytes], total: int) -> None:
+        """Upload each blob in the sorted `uses` again, from the first revision that the database still has."""
+
+        def rewrite(same: list[tuple[bytes, int, bytes, bytes]]) -> bool:
+            return any(recopy_blob(self._archive, cluster, oid, tid, digest) for digest, _, tid, oid in same)
+
+        blobs = (list(same) for _, same in groupby(map(_BLOB_USE.unpack, uses), key=itemgetter(0)))
+        with RequestWindow() as window, track_items("repairing", "blobs", total) as advance:
+            for same, is_rewritten in window.map(rewrite, blobs, lambda same: same[0][1]):
+                advance()
+                if is_rewritten:
+                    self._log_rewrite(blob_name(same[0][0]))
 
     def _segments_with_blobs(self) -> list[SegmentInfo]:
         return [part for part in self._archive.manifest.parts if part.blobs and part.name not in self._skipped]
@@ -218,6 +255,7 @@ class FileCheck:
         files = self._archive.store.files(BLOBS)
         file = next(files, None)
         for (digest, size), _ in groupby(heapq.merge(*map(read_index, parts))):
+            report_progress()
             name = blob_name(digest)
             while file is not None and file.name < name:
                 file = next(files, None)
@@ -226,6 +264,19 @@ class FileCheck:
 
     def _log_rewrite(self, name: str) -> None:
         log.warning("%s/%s was missing or corrupt, and is written again", self._archive.store.name, name)
+
+
+def _select_blobs(entries: Iterable[bytes], blobs: ExternalSorter) -> Iterator[bytes]:
+    """Yield those of the sorted `entries` that start with one of `blobs`."""
+    remaining = iter(blobs)
+    blob = next(remaining, None)
+    for entry in entries:
+        while blob is not None and blob < entry[: BLOB_ENTRY.size]:
+            blob = next(remaining, None)
+        if blob is None:
+            return
+        if entry.startswith(blob):
+            yield entry
 
 
 def _drop_if_redundant(manifest: Manifest, part: SegmentInfo) -> Manifest | None:

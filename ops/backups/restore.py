@@ -16,7 +16,7 @@ from typing import IO, Any, NamedTuple
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import report_damage
 from raftstorage.client.backup.manifest import SegmentInfo
-from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, TransactionHeader, mark_packed
+from raftstorage.client.backup.segment import Item, PackEvent, Revision, TransactionHeader, mark_packed
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls import gc_marker
@@ -31,6 +31,7 @@ from raftstorage.client.storage.commit.restore import restore_all
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.zodb import TransactionRecord
 from raftstorage.ops.backups.gc_mark import has_backup_mark
+from raftstorage.ops.backups.reads import BlobPrefetcher
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
@@ -234,6 +235,7 @@ class _Source:
         self._after = after
         self._point = point
         self._restorable_from = Z64  # the segments read so far omit revisions before this tid
+        self._blobs = BlobPrefetcher()
         self.blob_bytes = 0  # blob bytes read so far
 
     def iterator(self) -> Iterator[Any]:
@@ -252,28 +254,14 @@ class _Source:
         is_complete = part.last <= self._point
         items = segment.read_all() if is_complete else segment.items(next_tid(part.after), self._point)
         self._restorable_from = max(self._restorable_from, part.restorable_from)
-        return mark_packed(items, self._restorable_from)
+        return self._blobs.read_ahead(self._archive, part, mark_packed(items, self._restorable_from), self._after)
 
     def blob_of(self, record: Revision) -> IO[bytes] | None:
         """Return a temporary file with the record's blob, or None if the record has no blob."""
         if record.blob is None:
             return None
-        file = download_blob(self._archive, record.blob)
         self.blob_bytes += record.blob.size
-        return file
-
-
-def download_blob(archive: Archive, blob: BlobInfo) -> IO[bytes]:
-    """Download a blob to a temporary file, and verify its checksum."""
-    # the caller closes the file
-    file = tempfile.TemporaryFile(prefix="raftstorage-blob-")  # noqa: SIM115
-    try:
-        file.writelines(archive.stream_blob(blob.digest))
-    except BaseException:
-        file.close()
-        raise
-    file.seek(0)
-    return file
+        return self._blobs.take(record)
 
 
 def group_transactions(items: Iterator[Item]) -> Iterator[StreamedTransaction | PackEvent]:

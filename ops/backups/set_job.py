@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
@@ -137,11 +137,11 @@ class BackupSetJob(ExitStack):
         for database in self._databases.values():
             database.disconnect()  # this also makes a run in progress fail
 
-    def run(self) -> PassResult:
+    def run(self, on_bytes: Callable[[int], object] = report_progress) -> PassResult:
         """Save all transactions committed before this call, publish their cut, and prune.
 
         A failure in one database does not stop the others, but no cut is published without it, unless its site
-        role is the cause (see `_may_be_partial`).
+        role is the cause (see `_may_be_partial`). `on_bytes` receives the bytes read, from several threads.
 
         Raises:
             BackupError: The location cannot be used for this cluster, or the whole site is fenced.
@@ -154,7 +154,7 @@ class BackupSetJob(ExitStack):
         for _ in range(MAX_ATTEMPTS):
             clock, statuses = self._read_catalog()
             warnings = self._update_databases(statuses)
-            list(self._pool.map(self._back_up, statuses))
+            list(self._pool.map(lambda status: self._back_up(status, on_bytes), statuses))
             cut = self._publish_cut(clock, statuses)
             if cut or any(isinstance(each.error, BackupError) for each in self._databases.values()):
                 break
@@ -170,7 +170,7 @@ class BackupSetJob(ExitStack):
             warnings += self._maintain(cut, databases)
         for status in statuses:
             if self._databases[status.id].damage is not None:
-                self._back_up(status)
+                self._back_up(status, on_bytes)
         errors = {each.name: each.error for each in databases if each.error and each not in moved}
         if cut is None and not errors:
             raise Unavailable("the databases were saved, but not in a consistent state: run the backup again")
@@ -253,7 +253,7 @@ class BackupSetJob(ExitStack):
                         return directory
         return status.id
 
-    def _back_up(self, status: DatabaseStatus) -> None:
+    def _back_up(self, status: DatabaseStatus, on_bytes: Callable[[int], object]) -> None:
         """Run one database's job if there is work, and record the result. Called in a worker thread."""
         database = self._databases[status.id]
         if database.directory is None:
@@ -282,7 +282,7 @@ class BackupSetJob(ExitStack):
             if database.damage is not None:
                 database.job.repair_after(database.damage)
                 database.damage = None
-            database.progress = database.job.run(report_progress).add_counts(database.progress or Progress())
+            database.progress = database.job.run(on_bytes).add_counts(database.progress or Progress())
         except FilesLost as error:
             database.progress, database.error = error.progress.add_counts(database.progress or Progress()), error
         except _EXPECTED_ERRORS as error:

@@ -10,16 +10,16 @@ from datetime import UTC, datetime
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.segment import TransactionHeader
-from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
 from raftstorage.ops.backups.backup_set import get_set_id
 from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
+from raftstorage.ops.backups.reads import track_reads
 from raftstorage.ops.backups.restore import run_test_restore
 from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import track_bytes, track_count
+from raftstorage.ops.output.progress import track_count
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import format_count, format_size, sanitize_text
@@ -82,13 +82,14 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     problems = archive.exclude_corrupt_segments()
     manifest, periods = archive.manifest, archive.list_wrong_periods()
     spans = [(format_tid_time(first), format_tid_time(last), every) for first, last, every in archive.spans()]
-    blobs = [each for _, each in archive.blobs()]
-    bytes_ = sum(part.size for part in manifest.parts) + sum(blobs)
+    blobs, bytes_ = 0, sum(part.size for part in manifest.parts)
+    for _, size in archive.blobs():
+        blobs, bytes_ = blobs + 1, bytes_ + size
     fields = {
         "last": manifest.last.hex(),
         "checked": manifest.complete_until,
         "bytes": bytes_,
-        "blobs": len(blobs),
+        "blobs": blobs,
         "moments": [{"from": first, "to": last, "all": every} for first, last, every in spans],
         "wrong_periods": [
             {"from": format_tid_time(each.start), "to": format_tid_time(each.end)} for each in periods
@@ -99,7 +100,7 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
     lines += [f"{period}: a clock was wrong, so some points can be restored by tid only" for period in periods]
     for problem in () if as_json else problems:
         echo(f"{problem}. Points in time that depend on it are not listed", err=True)
-    files = f"segments: {len(manifest.parts)}, blobs: {len(blobs)}"
+    files = f"segments: {len(manifest.parts)}, blobs: {blobs}"
     checked = datetime.fromtimestamp(manifest.complete_until, UTC)
     state = "up to date at" if manifest.checked and not manifest.is_filling else "may be incomplete after"
     freshness = "" if problems else f"; {state} {checked:%Y-%m-%d %H:%M:%S} UTC"
@@ -109,17 +110,8 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
 
 
 def verify_archive(archive: Archive) -> Outcome:
-    with track_bytes("verifying", _estimate_bytes(archive)) as advance:
-        problems = verify.verify(archive, advance)
+    problems = verify.verify(archive)
     return Outcome({"problems": problems}, "\n".join(problems) or "the backup is intact", int(bool(problems)))
-
-
-def _estimate_bytes(archive: Archive) -> int | None:
-    """Return the size of a backup's files, or None if a segment is unreadable, which `verify` then reports."""
-    try:
-        return sum(part.size for part in archive.manifest.parts) + sum(size for _, size in archive.blobs())
-    except BackupError:
-        return None
 
 
 @contextmanager
@@ -155,7 +147,6 @@ def try_restore(location: str, from_: str, wait_timeout: float) -> Iterator[Outc
 
 def describe_preview(preview: Preview) -> Outcome:
     spans = {"kept": preview.kept, "dropped": preview.dropped}
-    deleted_bytes = sum(file.size for file in preview.deleted)
     fields = {
         name: [
             {"from": format_tid_time(first), "to": format_tid_time(last), "all": first < last}
@@ -165,8 +156,8 @@ def describe_preview(preview: Preview) -> Outcome:
     } | {
         "reference_time": preview.reference_time,
         "max_written_bytes": preview.max_written_bytes,
-        "deleted_files": len(preview.deleted),
-        "deleted_bytes": deleted_bytes,
+        "deleted_files": preview.deleted_files,
+        "deleted_bytes": preview.deleted_bytes,
     }
     reference_time = datetime.fromtimestamp(preview.reference_time, UTC)
     lines = [f"retention counts back from {reference_time:%Y-%m-%d %H:%M:%S} UTC"]
@@ -178,7 +169,7 @@ def describe_preview(preview: Preview) -> Outcome:
         )
     lines.append(
         f"dry run: a prune would write up to {format_size(preview.max_written_bytes)}, and delete "
-        f"{format_count(len(preview.deleted), 'obsolete file')} ({format_size(deleted_bytes)}). "
+        f"{format_count(preview.deleted_files, 'obsolete file')} ({format_size(preview.deleted_bytes)}). "
         "Nothing was changed"
     )
     return Outcome(fields, "\n".join(lines))
@@ -189,6 +180,7 @@ def track_restore(archive: Archive, point: bytes) -> Iterator[Callable[[int, int
     """Show a progress bar, and yield the `on_progress` function for a restore up to `point`."""
     # The total is an upper bound, because `point` may be in the middle of the last segment.
     total = sum(part.transactions for part in archive.manifest.restore_chain(point))
-    with track_count("restoring", "transactions") as update:
+    # Reads are reported too, because one transaction can take longer than the supervisor waits.
+    with track_reads(archive, "restoring"), track_count("restoring", "transactions") as update:
         update(0, total)
         yield lambda transactions, _: update(transactions, total)

@@ -1,75 +1,113 @@
-"""Backup verification: reads every file, and checks checksums and object references."""
+"""Backup verification: reads every file once, and checks checksums and object references."""
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import groupby, islice
 
 from raftstorage.client.backup.archive import Archive
-from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import SegmentInfo
-from raftstorage.client.backup.segment import IndexEntry, Revision, TransactionHeader
-from raftstorage.client.backup.stores import BackupError, Missing
+from raftstorage.client.backup.segment import Item, Revision
+from raftstorage.client.backup.stores import BackupError, Corrupt, Missing
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.ops.backups.reads import BLOB_ENTRY, sort_blobs, track_reads
+from raftstorage.ops.backups.references import DanglingReference, ReferenceGraph
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.ops.connect.clusters import open_cluster
-from raftstorage.proto.records import references
+from raftstorage.ops.output.progress import count_items
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.text import format_count
 
-#: Maximum number of references to missing objects that are reported.
-MAX_DANGLING_REFERENCES = 1000
+#: At most this many dangling references are listed, and as many damaged blobs. The rest are counted.
+MAX_LISTED_PROBLEMS = 1000
+#: The database is asked about this many missing objects at a time.
+MISSING_OBJECTS_PER_BATCH = 1000
 
 
-def verify(archive: Archive, on_bytes: Callable[[int], object] = lambda _: None) -> list[str]:
+def verify(archive: Archive) -> list[str]:
     """Verify all checksums, and that the latest revisions refer only to existing objects.
 
-    Returns one line per problem. `on_bytes` receives the number of bytes read since its previous call.
+    Returns one line per problem.
     """
-    problems: list[str] = []
     checked: set[SegmentInfo] = set()
-    while part := next((each for each in archive.manifest.parts if each not in checked), None):
+
+    def read_segment(part: SegmentInfo) -> Iterator[Item]:
+        count = 0
+        for item in archive.segment(part).read_all():
+            count += type(item) is Revision
+            yield item
+        if count != part.records:
+            raise Corrupt(
+                f"{archive.store.name}/{part.name} has {count} records, but the manifest lists {part.records}"
+            )
         checked.add(part)
+
+    point, dangling, failure = archive.manifest.last, [], None
+    try:
+        dangling = _list_first(map(str, _find_dangling(archive, point, read_segment)), "more dangling reference")
+    except BackupError as error:
+        failure = error  # the check of the other segments finds a damaged segment again, and names all of them
+    problems: list[str] = []
+    with track_reads(archive, "verifying older segments", set(archive.manifest.parts) - checked):
+        while part := next((each for each in archive.manifest.parts if each not in checked), None):
+            try:
+                deque(read_segment(part), maxlen=0)
+            except BackupError as error:
+                checked.add(part)
+                if isinstance(error, Missing):  # a running backup may have replaced the segment
+                    with suppress(BackupError):
+                        archive.reload()
+                if part in archive.manifest.parts:
+                    problems.append(str(error))
+    if failure and not problems:
+        raise failure
+    return problems or _list_first(_find_damaged_blobs(archive, point), "more damaged blob") + dangling
+
+
+def _list_first(problems: Iterator[str], noun: str) -> list[str]:
+    listed = list(islice(problems, MAX_LISTED_PROBLEMS))
+    more = sum(1 for _ in problems)
+    return [*listed, f"and {format_count(more, noun)}"] if more else listed
+
+
+def _find_damaged_blobs(archive: Archive, point: bytes) -> Iterator[str]:
+    def find_problem(blob: tuple[bytes, int]) -> str:
         try:
-            count = sum(isinstance(item, Revision) for item in archive.segment(part).read_all())
-            if count != part.records:
-                problems.append(
-                    f"{archive.store.name}/{part.name} has {count} records, but the manifest lists {part.records}"
-                )
+            archive.check_blob(blob[0])
         except BackupError as error:
-            if isinstance(error, Missing):  # a running backup may have replaced the segment
-                with suppress(BackupError):
-                    archive.reload()
-            if part in archive.manifest.parts:
-                problems.append(str(error))
-        on_bytes(part.size)
-    if problems:
-        return problems
-    point, blobs = archive.manifest.last, ExternalSorter(32)
+            return str(error)
+        return ""
 
-    def list_blobs() -> None:
-        for digest, _ in archive.blobs():
-            blobs.add(digest)
-            blobs.spill_if_full()
-
-    archive.read_despite_merges(point, list_blobs)
-    dangling = _find_dangling(archive, point)
-    for digest, _ in groupby(blobs):
-        try:
-            on_bytes(sum(map(len, archive.stream_blob(digest))))
-        except BackupError as error:
-            problems.append(str(error))
-    return problems + [_describe_reference(*each) for each in dangling[:MAX_DANGLING_REFERENCES]]
+    with track_reads(
+        archive, "listing blobs"
+    ):  # a running backup may delete the segments while the blobs are read
+        blobs = archive.read_despite_merges(point, lambda: sort_blobs(archive.blobs()))
+    total = sum(size for _, size in map(BLOB_ENTRY.unpack, blobs))
+    with track_reads(archive, "verifying blobs", total), RequestWindow() as window:
+        for (_, size), problem in window.map(find_problem, map(BLOB_ENTRY.unpack, blobs), lambda blob: blob[1]):
+            if problem:
+                archive.on_read(size)  # a missing blob is progress too
+                yield problem
 
 
-def _describe_reference(oid: bytes, missing: bytes) -> str:
-    return f"object {oid.hex()} refers to {missing.hex()}, which is missing"
+def _find_dangling(
+    archive: Archive, point: bytes, read_segment: Callable[[SegmentInfo], Iterable[Item]]
+) -> Iterator[DanglingReference]:
+    """Return the dangling references of the objects that are reachable at the tid `point`, by missing oid."""
 
+    def read_graph() -> ReferenceGraph:
+        chain = archive.manifest.restore_chain(point)
+        with track_reads(archive, "reading indexes"):
+            graph = ReferenceGraph(archive, chain, point)
+        with track_reads(archive, "verifying", chain):
+            for part in chain:
+                graph.add_items(read_segment(part))
+        return graph
 
-def _find_dangling(archive: Archive, point: bytes) -> list[tuple[bytes, bytes]]:
-    """Return (oid, missing oid) for each dangling reference of an object that is reachable at the tid `point`."""
-    return archive.read_despite_merges(point, lambda: list(_dangling_references(archive, point)))
+    return archive.read_despite_merges(point, read_graph).find_dangling()
 
 
 def check_references(archive: Archive, source: str, wait_timeout: float) -> int:
@@ -77,96 +115,43 @@ def check_references(archive: Archive, source: str, wait_timeout: float) -> int:
 
     Raises BackupError for any other dangling reference. `source` is the database's address, or empty.
     """
-    point = archive.manifest.last
-    dangling = {missing: oid for oid, missing in _find_dangling(archive, point)}
-    suspects = archive.read_despite_merges(point, lambda: _unexplained(archive, point, dangling))
-    advice = "If the database has the same dangling reference, add --from to confirm that"
-    if suspects and source:
-        advice = "The database may have that object. Run the backup again, or else start a new backup"
-        with open_cluster(source, "backup", wait_timeout) as cluster:
-            reader = SnapshotReader(cluster, latest := cluster.read_point())
-            if is_backup_of(archive, cluster) and min(reader.last_pack_tid(), latest) <= point <= latest:
-                # An object that appears later shows that the backup ends in the middle of a copy.
-                states = [reader.load_before(suspects, tid) for tid in (next_tid(point), reader.end)]
-                suspects = [oid for oid in suspects if any(each[oid].data is not None for each in states)]
-    if suspects:
-        reference = _describe_reference(dangling[suspects[0]], suspects[0])
-        raise BackupError(f"the latest state in {archive.store.name} is incomplete: {reference}. {advice}")
-    return len(dangling)
+    point, count = archive.manifest.last, 0
+    dangling = _find_dangling(archive, point, lambda part: archive.segment(part).read_all())
+    has_gap = any(part.restorable_from != Z64 for part in archive.manifest.restore_chain(point))
+
+    def find_suspects(references: Iterable[DanglingReference]) -> Iterator[DanglingReference]:
+        """Yield a reference to each object that the source may have had, because it may be in a gap."""
+        nonlocal count
+        for _, same in groupby(references, key=lambda each: each.missing):
+            count, first = count + 1, next(same)
+            if has_gap and not first.is_deleted:
+                yield first
+
+    with count_items("checking missing objects", "references", dangling) as references:
+        suspects = find_suspects(references)
+        batch = list(islice(suspects, MISSING_OBJECTS_PER_BATCH))
+        advice = "If the database has the same dangling reference, add --from to confirm that"
+        if batch and source:
+            advice = "The database may have that object. Run the backup again, or else start a new backup"
+            with open_cluster(source, "backup", wait_timeout) as cluster:
+                reader = SnapshotReader(cluster, latest := cluster.read_point())
+                if is_backup_of(archive, cluster) and min(reader.last_pack_tid(), latest) <= point <= latest:
+                    batch = _find_existing(reader, point, batch, suspects)
+    if batch:
+        raise BackupError(f"the latest state in {archive.store.name} is incomplete: {batch[0]}. {advice}")
+    return count
 
 
-def _unexplained(archive: Archive, point: bytes, missing: Iterable[bytes]) -> list[bytes]:
-    """Return the missing objects that the source may have had: the history has a gap, and no deletion of them."""
-    chain = archive.manifest.restore_chain(point)
-    if all(part.restorable_from == Z64 for part in chain):
-        return []
-    return [oid for oid in missing if not any(archive.segment(part).find(oid, next_tid(point)) for part in chain)]
-
-
-def _dangling_references(archive: Archive, point: bytes) -> Iterator[tuple[bytes, bytes]]:
-    chain = archive.manifest.restore_chain(point)
-    current, existing, referenced = ExternalSorter(16), ExternalSorter(8), ExternalSorter(16)
-    for number, (oid, revisions) in enumerate(
-        groupby(_index_entries(archive, chain, point), key=lambda place: place.oid)
-    ):
-        *_, newest = revisions
-        if not newest.deleted:
-            current.add(newest.tid + oid)
-            existing.add(oid)
-        if not number % 1000:
-            current.spill_if_full()
-            existing.spill_if_full()
-    entries = iter(current)
-    entry = next(entries, b"")
-    for part in chain:
-        oids: set[bytes] = set()
-        for item in archive.segment(part).read_all():
-            if isinstance(item, TransactionHeader):
-                oids.clear()
-                while entry and entry[:8] <= item.tid:
-                    oids.add(entry[8:])
-                    entry = next(entries, b"")
-                referenced.spill_if_full()
-            elif isinstance(item, Revision) and item.oid in oids and item.data:
-                for other in _references(item.data):
-                    referenced.add(other + item.oid)
-    known = iter(existing)
-    latest = next(known, b"\xff" * 8)
-    reachable: set[bytes] = set()
-    for entry in referenced:
-        other = entry[:8]
-        while latest < other:
-            latest = next(known, b"\xff" * 8)
-        if latest != other:
-            reachable = reachable or _reachable_oids(archive, chain, point)
-            if entry[8:] in reachable:
-                yield entry[8:], other
-
-
-def _references(data: bytes) -> list[bytes]:
-    try:
-        return references(data)
-    except ValueError:  # the record is not a plain pickle: a client may encrypt its records
-        return []
-
-
-def _index_entries(archive: Archive, chain: list[SegmentInfo], point: bytes) -> Iterator[IndexEntry]:
-    entries = heapq.merge(*(archive.segment(part).index_entries() for part in chain))
-    return (entry for entry in entries if entry.tid <= point)
-
-
-def _reachable_oids(archive: Archive, chain: list[SegmentInfo], point: bytes) -> set[bytes]:
-    """Return the oids of all objects that are reachable from the root."""
-    seen, left = {Z64}, [Z64]
-    while left:
-        oid = left.pop()
-        for part in reversed(chain):
-            segment = archive.segment(part)
-            entry = segment.find(oid, next_tid(point))
-            if entry is not None:
-                for other in _references(segment.load(entry).data or b""):
-                    if other not in seen:
-                        seen.add(other)
-                        left.append(other)
-                break
-    return seen
+def _find_existing(
+    reader: SnapshotReader, point: bytes, batch: Sequence[DanglingReference], rest: Iterator[DanglingReference]
+) -> list[DanglingReference]:
+    """Return the first references to objects that the database had at the tid `point`, or has now."""
+    while batch:
+        # An object that appears later shows that the backup ends in the middle of a copy.
+        states = [
+            reader.load_before((each.missing for each in batch), tid) for tid in (next_tid(point), reader.end)
+        ]
+        if found := [each for each in batch if any(state[each.missing].data is not None for state in states)]:
+            return found
+        batch = list(islice(rest, MISSING_OBJECTS_PER_BATCH))
+    return []

@@ -1,4 +1,11 @@
-"""Copies a database's new transactions and blobs into its backup."""
+"""Copies a database's new transactions and blobs into its backup.
+
+Blobs are uploaded through a window that spans transactions, but never segments. That keeps two orderings:
+
+- All blobs of a segment are durable before the segment is published, so a manifest never needs a missing blob.
+- The blobs of the next segment are uploaded after that manifest. A concurrent prune spares the files that are
+  newer than the latest manifest, whatever its own clock says.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Archive
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
-from raftstorage.client.backup.segment import BlobInfo, PackEvent, Revision, SegmentWriter, TransactionHeader
+from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import gc_marker
@@ -22,6 +29,7 @@ from raftstorage.client.cluster.calls.blobs import FileSink, download
 from raftstorage.client.cluster.calls.times import ClockEvidence, read_clock_evidence
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
+from raftstorage.ops.backups.reads import measure_item
 from raftstorage.ops.backups.source_site import (
     SourceState,
     check_history,
@@ -30,10 +38,12 @@ from raftstorage.ops.backups.source_site import (
     read_source,
 )
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.periods import update_periods
 from raftstorage.proto.stores.interface import Writer
+from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, next_tid, timestamp_tid
 from raftstorage.proto.util.files import start_writeback
 
@@ -47,8 +57,8 @@ PIECE_BLOB_BYTES = 64 << 20
 #: While other clients commit, the backup pauses after each page of transactions. The pause is THROTTLE_FACTOR
 #: times the page's read time, but at most MAX_THROTTLE_SECONDS.
 THROTTLE_FACTOR, MAX_THROTTLE_SECONDS = 5, 2.0
-#: Number of blobs that are downloaded concurrently.
-MAX_CONCURRENT_BLOBS = 4
+#: A blob is not uploaded again if it is among about this many latest uploads for the same segment.
+MAX_REMEMBERED_UPLOADS = 10_000
 #: Writeback of a blob to disk is started after each chunk of this size.
 SYNC_BYTES = 16 << 20
 
@@ -96,8 +106,7 @@ def back_up(
     run.on_bytes, run.position = on_bytes, source.position
     run.keeps_garbage = _read_mark(archive.manifest, cluster)
     run.clock = read_clock_evidence(cluster)
-    with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
-        run.pool = pool
+    with run.page_reader:
         while done.last < source.last_tid:
             done = run.publish_next_segment(done, source)
             on_segment(done)
@@ -186,22 +195,21 @@ def rebuild_segment(archive: Archive, cluster: Cluster, lost: SegmentInfo) -> li
     run = _Run(archive, cluster, lost.last)
     run.packs = 0
     found: list[SegmentInfo] = []
-    with ThreadPoolExecutor(MAX_CONCURRENT_BLOBS, "raftstorage-blobs") as pool:
-        run.pool = pool
+    with run.page_reader, track_bytes("rewriting a segment", None) as run.on_bytes:
         while not found or found[-1].last < lost.last:
             found.append(run.write(found[-1].last if found else lost.after)[0])
     return found if max(part.restorable_from for part in found) <= lost.restorable_from else []
 
 
-def recopy_blob(archive: Archive, cluster: Cluster, oid: bytes, tid: bytes, lost: BlobInfo) -> bool:
+def recopy_blob(archive: Archive, cluster: Cluster, oid: bytes, tid: bytes, digest: bytes) -> bool:
     """Copy a lost blob from the database again. Returns False if the database no longer has it."""
     try:
-        found = _Run(archive, cluster, tid).copy_blob(oid, tid, pb.Blob(size=lost.size, crc32c=lost.crc32c))
+        found = _Run(archive, cluster, tid).copy_blob(oid, tid)
     except RequestRefused as refused:
         if refused.reason not in (pb.NO_SUCH_OBJECT, pb.PACKED):
             raise
         return False
-    return found.digest == lost.digest
+    return found == digest
 
 
 def claim_location(archive: Archive, cluster: Cluster) -> None:
@@ -248,6 +256,15 @@ class _HashingSink(FileSink):
             start_writeback(self.descriptor)
 
 
+class _BlobRevision(NamedTuple):
+    """A revision whose blob has yet to be copied, and so has no digest."""
+
+    tid: bytes
+    revision: Revision
+    size: int
+    crc32c: int
+
+
 class _Run:
     """One backup run, which writes the transactions up to the tid `point` as segments."""
 
@@ -267,7 +284,7 @@ class _Run:
         self.segments = 0
         self.keeps_garbage = False
         self.clock = ClockEvidence()
-        self.pool: ThreadPoolExecutor
+        self.page_reader = ThreadPoolExecutor(1, "raftstorage-pages")
         self.on_bytes: Callable[[int], object] = lambda _: None
 
     def write(self, begin: bytes) -> tuple[SegmentInfo, Progress]:
@@ -277,52 +294,68 @@ class _Run:
                 next_tid(begin), self._point, packs_after=self.packs
             )
             self._pages = chain.from_iterable(map(split_page, self._read_ahead(pages)))
-        transactions = blobs = blob_bytes = blobs_told = 0
-        until = time.monotonic() + MAX_SEGMENT_SECONDS
         self._uploaded.clear()
+        blob_bytes = 0
 
         def fill(writer: SegmentWriter) -> tuple[bytes, bytes]:
-            nonlocal transactions, blobs, blob_bytes, blobs_told
-            tid = b""
-            for page in self._pages or ():
-                self._packed = max(self._packed, page.packed)
-                packs = deque(page.packs)
-                for each in page.transactions:
-                    while packs and packs[0].after < each.tid:
-                        self._write_pack_event(writer, packs.popleft())
-                    if each.tid != tid:
-                        tid = each.tid
-                        transactions += 1
-                        status = each.status.decode("latin-1") or " "
-                        if status == "p":  # a restore or import may not have recorded its gap as a pack
-                            self._packed = max(self._packed, tid, each.gap_end)
-                        self.keeps_garbage |= each.description == gc_marker.DESCRIPTION
-                        writer.add_transaction(
-                            TransactionHeader(tid, status, each.user, each.description, each.extension)
-                        )
-                    found = self._copy_blobs(tid, each)
-                    blobs += len(found)
-                    blob_bytes += sum(each.size for each in found.values())
-                    for record in each.records:
-                        data = None if record.no_data else record.data
-                        writer.add_revision(Revision(record.oid, data, record.data_tid, found.get(record.oid)))
-                for pack in packs:
-                    self._write_pack_event(writer, pack)
-                self.on_bytes(page.ByteSize() + blob_bytes - blobs_told)
-                blobs_told = blob_bytes
-                enough = (
-                    writer.written >= MAX_SEGMENT_BYTES
-                    or blob_bytes >= MAX_SEGMENT_BLOB_BYTES
-                    or time.monotonic() >= until
-                )
-                if enough and tid and not page.position:
-                    return tid, self._find_restorable_from(begin)
-            self._pages = None
-            return self._point, self._find_restorable_from(begin)
+            nonlocal blob_bytes
+            last = begin
+            with RequestWindow() as window:
+                items = self._read_segment(writer)
+                for item, digest in window.map_where(_has_blob, self._copy_item_blob, items, _measure):
+                    if isinstance(item, Revision):
+                        writer.add_revision(item)
+                    elif isinstance(item, _BlobRevision):
+                        blob = BlobInfo(cast(bytes, digest), item.size, item.crc32c)
+                        writer.add_revision(item.revision._replace(blob=blob))
+                        blob_bytes += blob.size
+                        self.on_bytes(blob.size)
+                    elif isinstance(item, TransactionHeader):
+                        writer.add_transaction(item)
+                        last = item.tid
+                    else:
+                        writer.add_pack_event(item)
+            return self._point if self._pages is None else last, self._find_restorable_from(begin)
 
         part = self._archive.write(begin, fill)
         self._archive.store.flush()
-        return part, Progress(part.last, transactions, part.records, blobs, part.size + blob_bytes)
+        return part, Progress(part.last, part.transactions, part.records, part.blobs, part.size + blob_bytes)
+
+    def _read_segment(self, writer: SegmentWriter) -> Iterator[Item | _BlobRevision]:
+        """Yield the items of the segment that `writer` receives, until it is large or old enough to be closed."""
+        tid, blob_bytes = b"", 0
+        until = time.monotonic() + MAX_SEGMENT_SECONDS
+        for page in self._pages or ():
+            self._packed = max(self._packed, page.packed)
+            packs = deque(page.packs)
+            for each in page.transactions:
+                while packs and packs[0].after < each.tid:
+                    yield from self._convert_pack_event(packs.popleft())
+                if each.tid != tid:
+                    tid = each.tid
+                    status = each.status.decode("latin-1") or " "
+                    if status == "p":  # a restore or import may not have recorded its gap as a pack
+                        self._packed = max(self._packed, tid, each.gap_end)
+                    self.keeps_garbage |= each.description == gc_marker.DESCRIPTION
+                    yield TransactionHeader(tid, status, each.user, each.description, each.extension)
+                for record in each.records:
+                    revision = Revision(record.oid, None if record.no_data else record.data, record.data_tid)
+                    if record.HasField("blob"):
+                        blob_bytes += record.blob.size
+                        yield _BlobRevision(tid, revision, record.blob.size, record.blob.crc32c)
+                    else:
+                        yield revision
+            for pack in packs:
+                yield from self._convert_pack_event(pack)
+            self.on_bytes(page.ByteSize())
+            enough = (
+                writer.written >= MAX_SEGMENT_BYTES
+                or blob_bytes >= MAX_SEGMENT_BLOB_BYTES
+                or time.monotonic() >= until
+            )
+            if enough and tid and not page.position:
+                return
+        self._pages = None
 
     def publish_next_segment(self, done: Progress, source: SourceState) -> Progress:
         """Write and publish the next segment, and return the updated progress."""
@@ -371,9 +404,9 @@ class _Run:
 
     def _read_ahead(self, pages: Iterator[pb.Transactions]) -> Iterator[pb.Transactions]:
         """Yield the pages, reading the next page while the caller writes the current one."""
-        coming = self.pool.submit(self._next_page, pages)
+        coming = self.page_reader.submit(self._next_page, pages)
         while (page := coming.result()) is not None:
-            coming = self.pool.submit(self._next_page, pages)
+            coming = self.page_reader.submit(self._next_page, pages)
             yield page
 
     def _next_page(self, pages: Iterator[pb.Transactions]) -> pb.Transactions | None:
@@ -386,24 +419,23 @@ class _Run:
         self._latest_tid, self._read_seconds = newest, time.monotonic() - begun
         return page
 
-    def _write_pack_event(self, writer: SegmentWriter, event: pb.PackEvent) -> None:
+    def _convert_pack_event(self, event: pb.PackEvent) -> Iterator[PackEvent]:
         self.packs, self._pack_steps = event.number, max(self._pack_steps, event.pack_steps)
         if event.oids or not event.last:
-            writer.add_pack_event(PackEvent(event.tid, event.collect, event.oids))
+            yield PackEvent(event.tid, event.collect, event.oids)
         # A cluster that replicates from the backup removes nothing until it has the complete list of garbage.
         if event.last:
-            writer.add_pack_event(PackEvent(event.tid, False))
+            yield PackEvent(event.tid, False)
 
     def _find_restorable_from(self, begin: bytes) -> bytes:
         return self._packed if self._packed > begin else Z64
 
-    def _copy_blobs(self, tid: bytes, transaction: pb.CommittedTransaction) -> dict[bytes, BlobInfo]:
-        """Copy a transaction's blobs into the store, and return their descriptions by oid."""
-        blobs = {record.oid: record.blob for record in transaction.records if record.HasField("blob")}
-        copies = self.pool.map(lambda oid: self.copy_blob(oid, tid, blobs[oid]), blobs)
-        return dict(zip(blobs, copies, strict=True))
+    def _copy_item_blob(self, item: Item | _BlobRevision) -> bytes:
+        tid, revision, *_ = cast(_BlobRevision, item)
+        return self.copy_blob(revision.oid, tid)
 
-    def copy_blob(self, oid: bytes, tid: bytes, blob: pb.Blob) -> BlobInfo:
+    def copy_blob(self, oid: bytes, tid: bytes) -> bytes:
+        """Copy a revision's blob into the store, and return its digest. Thread-safe."""
         store = self._archive.store
         path, attempt = store.create_temporary_file(), ExitStack()
 
@@ -416,8 +448,18 @@ class _Run:
                 sink = download(self._cluster, oid, tid, tid, file.fileno(), create_sink)
             digest = self._archive.blob_digest(sink.total.digest())
             if digest not in self._uploaded:  # some stores throttle repeated writes of one key
-                self._uploaded.add(digest)
+                if len(self._uploaded) >= MAX_REMEMBERED_UPLOADS:
+                    self._uploaded.clear()
+                self._uploaded.add(digest)  # if this upload fails, so does the segment
                 store.move_in(path, blob_name(digest))
         finally:
             path.unlink(missing_ok=True)
-        return BlobInfo(digest, blob.size, blob.crc32c)
+        return digest
+
+
+def _has_blob(item: Item | _BlobRevision) -> bool:
+    return type(item) is _BlobRevision
+
+
+def _measure(item: Item | _BlobRevision) -> int:
+    return measure_item(item.revision) + item.size if isinstance(item, _BlobRevision) else measure_item(item)

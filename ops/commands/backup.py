@@ -13,7 +13,7 @@ from raftstorage.ops.arguments.database import database_option
 from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, duration_option
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import track_bytes, track_count
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import cli_command, echo, print_result, prompt
 from typer.core import TyperGroup
 
@@ -258,9 +258,7 @@ def prune(
     elif dry_run:
         _print_outcome(single.describe_preview(prune_module.preview(single.open_archive(place), rules)), as_json)
     else:
-        archive = single.open_archive(place)
-        with track_count("pruning", "segments") as update:
-            prune_module.prune(archive, rules, on_progress=update)
+        prune_module.prune(single.open_archive(place), rules)
         list_(place, as_json)
 
 

@@ -27,7 +27,7 @@ from raftstorage.ops.backups.repair import FileCheck
 from raftstorage.ops.backups.set_job import BackupSetJob, PassResult
 from raftstorage.ops.backups.subscribers import find_directory
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.output.progress import track_count
+from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import echo, print_json
 from raftstorage.ops.supervision import report_error, report_pass
 from raftstorage.proto.addresses import join_database
@@ -68,7 +68,8 @@ def back_up(
         expected_every=expected_every,
         stays_connected=bool(interval),
     ) as job:
-        first = job.run()
+        with track_bytes("backing up", None) as advance:
+            first = job.run(advance)
         for result in chain([first], job.run_continuously(interval) if interval else ()):
             _report_pass(result)
             _print_pass(result, as_json, is_first=result is first)
@@ -278,8 +279,7 @@ def prune(
         if dry_run:
             preview = backups.preview(cut, entries[member.id], keep, keep_from, is_confirmed=is_confirmed)
             return single.describe_preview(preview)
-        with track_count(f"pruning {member.name}", "segments") as update:
-            backups.prune(cut, entries[member.id], keep, keep_from=keep_from, on_progress=update)
+        backups.prune(cut, entries[member.id], keep, keep_from=keep_from)
         return single.list_points(archive, as_json=as_json)
 
     return _run_on_members(backups, members, prune_member, lambda: _check_latest_cut(BackupSet(backups.store)))

@@ -34,7 +34,9 @@ from raftstorage.client.cluster.calls.times import read_periods
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
-from raftstorage.ops.backups.restore import download_blob, group_transactions
+from raftstorage.ops import supervision
+from raftstorage.ops.backups.reads import BlobPrefetcher
+from raftstorage.ops.backups.restore import group_transactions
 from raftstorage.ops.connect.ancestry import describe_lost_change, find_in_backup, find_in_cluster, read_position
 from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -355,6 +357,7 @@ class BackupSource(Source):
     def __init__(self, store: Store) -> None:
         self._store = store
         self._archive: Archive | None = None
+        self._blobs = BlobPrefetcher()
         self._periods: tuple[object, Periods] = None, ()  # a manifest, and the periods of its backup
 
     def _open_archive(self) -> Archive:
@@ -362,6 +365,7 @@ class BackupSource(Source):
             archive = Archive(self._store)
             if not archive.manifest.number:
                 raise Unavailable(f"no backup found at {self._store.name}")
+            archive.on_read = supervision.report_progress
             self._archive = archive
         return self._archive
 
@@ -438,11 +442,13 @@ class BackupSource(Source):
 
     def _items(self, part: SegmentInfo, last: bytes) -> Iterator[Item]:
         """Iterate over a segment's items from transaction `last` on, to include the pack events that follow it."""
-        segment = self._open_archive().segment(part)
-        return segment.read_all() if part.after == last else segment.items(last, part.last)
+        archive = self._open_archive()
+        segment = archive.segment(part)
+        items = segment.read_all() if part.after == last else segment.items(last, part.last)
+        return self._blobs.read_ahead(archive, part, items, last)
 
     def blob_of(self, record: Any) -> IO[bytes] | None:
-        return None if record.blob is None else download_blob(self._open_archive(), record.blob)
+        return None if record.blob is None else self._blobs.take(record)
 
     def count_lag(self, last: bytes) -> int:
         count = 0

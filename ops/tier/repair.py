@@ -13,7 +13,7 @@ from raftstorage.client.backup.segment import BlobInfo
 from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.backup_set import BackupSet
-from raftstorage.ops.backups.restore import download_blob
+from raftstorage.ops.backups.reads import download_blob
 from raftstorage.ops.connect.ancestry import find_in_both, read_position
 from raftstorage.ops.tier.cluster import OffloadedBlob
 from raftstorage.ops.tier.transfer import COPY_BYTES, upload

@@ -193,6 +193,7 @@ def test_only_a_new_pack_makes_a_run_read_the_old_indexes(db, store, back_up, mo
 @pytest.mark.parametrize("allows_deletions", [True, False])
 def test_an_idle_run_cleans_up_unless_the_store_has_refused(db, store, back_up, monkeypatch, allows_deletions):
     monkeypatch.setattr(cleanup, "MAX_CONSECUTIVE_REFUSALS", 3)
+    monkeypatch.setattr("raftstorage.proto.stores.window.MAX_WINDOW_REQUESTS", 2)
     commit_blob(db)
     back_up()
     archive = Archive(store)
@@ -203,7 +204,8 @@ def test_an_idle_run_cleans_up_unless_the_store_has_refused(db, store, back_up, 
     store.allows_deletions = allows_deletions
     back_up()
     back_up()
-    assert len(store.deletions) == (archive.manifest.number - 20 if allows_deletions else 3)
+    # When the third refusal arrives, one more request is in flight.
+    assert len(store.deletions) == (archive.manifest.number - 20 if allows_deletions else 4)
 
 
 def test_readers_skip_the_obsolete_cuts_of_a_store_that_keeps_them(store):

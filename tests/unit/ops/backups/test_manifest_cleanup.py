@@ -95,7 +95,7 @@ def test_prune_spares_a_blob_that_was_uploaded_again_after_the_listing(job):
     job.prune()
     job.age_files()
     archive = job.open()
-    obsolete = prune_module.preview(archive, prune_module.Retention()).deleted
+    obsolete = list(find_obsolete_files(archive, time.time(), with_blobs=True))
     assert any(file.name.startswith("blobs/") for file in obsolete)
     job.store_document(b"first")
     delete_files(archive, obsolete)
