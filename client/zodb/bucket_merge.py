@@ -11,12 +11,11 @@ BTrees compares values with `<` and `==`, which causes both exceptions:
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, pairwise, starmap
 from typing import Any
 
 from .value_comparison import Comparer, Parts, ReferenceFormat
@@ -32,6 +31,8 @@ _MAPPING_CLASS = re.compile(r"BTrees\.[IOLUQ][OF]BTree\.[IOLUQ][OF](Bucket|BTree
 #: A subclass that overrides one of these methods has its own rules or its own format.
 _STATE_METHODS = ("_p_resolveConflict", "__getstate__", "__setstate__")
 
+#: The number under which all untouched items count as one, because the sharing between them is unchanged.
+_UNTOUCHED = -1
 
 _is_undoing = ContextVar("is_undoing", default=False)
 
@@ -103,16 +104,20 @@ def _read_items(state: Any) -> list[Item]:
     return list(zip(state[0][::2], state[0][1::2], strict=True)) if state else []
 
 
-def _match_keys(old: list[Item], new: list[Item]) -> Iterator[int | None]:
-    """Yield the position in `new` of each key of `old`, or None if it was deleted. Keys need not be hashable."""
+def _match_keys(old: list[Item], new: list[Item], start: int = 0) -> list[int | None]:
+    """Return `start` plus the position in `new` of each key of `old`, or None for a key that was deleted."""
+    positions: list[int | None] = []
     at, end = 0, len(new)
-    for key, _ in old:
-        if not (is_found := at < end and new[at][0] == key):
+    for key, _ in old:  # keys need not be hashable
+        if at == end or new[at][0] != key:
             while at < end and _is_before(new[at][0], key):
                 at += 1
-            is_found = at < end and not _is_before(key, new[at][0])
-        yield at if is_found else None
-        at += is_found
+            if at == end or _is_before(key, new[at][0]):
+                positions.append(None)
+                continue
+        positions.append(start + at)
+        at += 1
+    return positions
 
 
 def _is_before(key: Any, other: Any) -> bool:
@@ -129,6 +134,8 @@ def _drops_change(comparer: Comparer, old: list[Item], *others: list[Item]) -> b
         if not (their and our and merged):
             (theirs if their else ours).append((was, their or our, None))
             continue
+        if was[1] is their[1] and type(was[0]) is type(their[0]) is type(our[0]) in (int, str):
+            continue  # an unchanged reference or constant, which needs no pickle
         # BTrees creates new objects for float values.
         if merged[1] is our[1] or (type(merged[1]) is float and repr(merged[1]) == repr(our[1])):
             theirs.append((was, their, merged))
@@ -136,17 +143,22 @@ def _drops_change(comparer: Comparer, old: list[Item], *others: list[Item]) -> b
         else:
             ours.append((was, our, merged))
             key = their[0]
-        if key is not merged[0]:  # BTrees' Python code returns the original key for an equal new key
+        # BTrees' Python code returns the original key for an equal new key.
+        if key is not merged[0] and not type(key) is type(merged[0]) is int:
             changed_keys.append(key)
             merged_keys.append(merged[0])
+    if (ours and _has_lost_item(comparer, ours)) or (
+        merged_keys and not comparer.is_identical(changed_keys, merged_keys)
+    ):
+        return True
+    if not theirs:
+        return False
     # Comparing all items at once is faster, and also compares the sharing between them.
-    (expected, found), (_, parts) = comparer.dump_each(_transpose(theirs))
-    return (
-        (expected != found and _has_lost_item(comparer, theirs))
-        or (bool(ours) and _has_lost_item(comparer, ours))
-        or (bool(merged_keys) and not comparer.is_identical(changed_keys, merged_keys))
-        or _has_lost_sharing(comparer, others[0], theirs, parts)
-    )
+    originals, discarded = _transpose(theirs)
+    (found,), (parts,) = comparer.dump_each([discarded])
+    if found != comparer.dump(originals) and _has_lost_item(comparer, theirs):
+        return True
+    return _has_lost_sharing(comparer, others[0], theirs, parts)
 
 
 def _transpose(rows: list[Discarded]) -> tuple[list[Item], list[Item | None]]:
@@ -183,62 +195,88 @@ def _merge_exactly(resolve: Resolver, comparer: Comparer, states: Sequence[Any])
     """Merge by BTrees' rules, with a number in place of each value. Only an unchanged item keeps its number."""
     if len({id(state[1]) if state and len(state) > 1 else None for state in states}) > 1:
         raise MergeRefused("the bucket has a different next bucket")
-    old, *changed = map(_read_items, states)
-    items = list(chain(old, *changed))  # an item's number is its position in this list
-    pickles, parts = comparer.dump_each(items)
-    numberings, start = [list(range(len(old)))], len(old)
-    origins = list(range(len(items)))  # for each item, the number of the original item with its key, if any
-    for new in changed:
-        numbers = list(range(start, start + len(new)))
-        for was, at in enumerate(_match_keys(old, new)):
-            if at is None:
-                continue
-            origins[start + at] = was
-            if pickles[was] == pickles[start + at] or comparer.is_identical(old[was], new[at]):
+    old, theirs, ours = map(_read_items, states)
+    items = [*old, *theirs, *ours]  # an item's initial number is its position in this list
+    starts = 0, len(old), len(old) + len(theirs), len(items)
+    numbers = list(range(len(items)))
+    # For each original key, the positions of its items in the three states.
+    columns = range(len(old)), _match_keys(old, theirs, starts[1]), _match_keys(old, ours, starts[2])
+    rows: list[Any] = list(zip(*columns, strict=True))
+    untouched, untouched_parts = _find_untouched(comparer, items, rows)
+    for was, their, our in untouched:
+        numbers[their] = numbers[our] = was
+
+    rest = sorted(set(range(len(items))).difference(*untouched))
+    dumps = comparer.dump_each(items[at] for at in rest)
+    pickles, parts = dict(zip(rest, dumps[0], strict=True)), dict(zip(rest, dumps[1], strict=True))
+    origins = {}  # the position of the original item that has the same key
+    for was, *changed in (rows[at] for at in rest if at < len(old)):
+        for at in (each for each in changed if each is not None):
+            origins[at] = was
+            if pickles[was] == pickles[at] or comparer.is_identical(items[was], items[at]):
                 numbers[at] = was
-            elif comparer.has_reference(parts[was]) and comparer.replaces_reference(old[was], new[at]):
+            elif comparer.has_reference(parts[was]) and comparer.replaces_reference(items[was], items[at]):
                 # The other transaction may have changed the object that is no longer referred to.
                 raise MergeRefused("a persistent reference was replaced")
-        numberings.append(numbers)
-        start += len(new)
 
-    def number_values(state: Any, numbers: list[int]) -> Any:
+    def number_values(state: Any, start: int, end: int) -> Any:
         numbered = list(state[0])
-        numbered[1::2] = numbers
+        numbered[1::2] = numbers[start:end]
         return tuple(numbered), *state[1:]
 
+    spans = list(pairwise(starts))
     merged, *next_bucket = resolve(
-        *(state and number_values(state, numbers) for state, numbers in zip(states, numberings, strict=True))
+        *(state and number_values(state, *span) for state, span in zip(states, spans, strict=True))
     )
     chosen = list(map(int, merged[1::2]))
-    ends = len(old), len(old) + len(changed[0]), len(items)
-    if shared := _find_shared_objects(comparer, parts, ends):
-        versions = range(ends[0]), range(*ends[:2]), range(*ends[1:]), chosen
-        first, *rest = (
-            _describe_sharing(comparer, shared, {origins[at]: parts[at] for at in each}) for each in versions
+    # The parts of each item of the three states and of the result. The result has the original untouched items.
+    versions = [
+        {origins.get(at, at): parts[at] for at in rest if at in positions} | {_UNTOUCHED: common}
+        for common, positions in zip(
+            (*untouched_parts, untouched_parts[0]), (*starmap(range, spans), set(chosen)), strict=True
         )
-        if any(each != first for each in rest):
-            raise MergeRefused("the sharing of a mutable object between keys has changed")
+    ]
+    first, *others = (_describe_sharing(comparer, each) for each in versions)
+    if any(each != first for each in others):
+        raise MergeRefused("the sharing of a mutable object between keys has changed")
     # Take the keys from the items too, because BTrees' Python code returns the original key for an equal new key.
     return tuple(chain.from_iterable(map(items.__getitem__, chosen))), *next_bucket
 
 
-def _find_shared_objects(comparer: Comparer, parts: list[Parts], ends: Sequence[int]) -> set[int]:
-    """Return the ids of the mutable objects in several items of one state. `ends` separates the states."""
-    counts = [Counter(chain.from_iterable(parts[start:end])) for start, end in zip((0, *ends), ends, strict=False)]
-    repeated = {key for each in counts for key, count in each.items() if count > 1}
-    objects = {key: each[key][1] for each in parts for key in repeated.intersection(each)} if repeated else {}
-    return {key for key, part in objects.items() if comparer.is_mutable(part)}
+def _find_untouched(comparer: Comparer, items: list[Item], rows: list[Any]) -> tuple[list[Any], list[Parts]]:
+    """Return rows whose items neither transaction has changed, and the parts of these items in each state.
+
+    One pickle of many items costs far less than a pickle of each. `==` only selects the items for that pickle.
+    """
+    candidates = []
+    for row in rows:
+        if None not in row:
+            value = items[row[0]][1]
+            cls: Any = type(value)
+            try:
+                if items[row[1]][1] == value == items[row[2]][1] or cls.__eq__ is object.__eq__:
+                    candidates.append(row)
+            except Exception:  # noqa: S112 - references and the application's classes may refuse a comparison
+                continue
+    columns = ([part for row in candidates for part in items[row[state]]] for state in range(3))
+    pickles, parts = comparer.dump_each(columns)
+    return (candidates, parts) if pickles[0] == pickles[1] == pickles[2] else ([], [{}, {}, {}])
 
 
-def _describe_sharing(
-    comparer: Comparer, shared: set[int], items: dict[int, Parts]
-) -> list[list[tuple[int, int]]]:
-    """Return where each shared object occurs: the item's number, and the position among its mutable parts."""
-    places: dict[int, list[tuple[int, int]]] = {}
+def _describe_sharing(comparer: Comparer, items: dict[int, Parts]) -> list[list[tuple[int, int]]]:
+    """Return where each mutable object that several items share occurs: in which item, and as which part of it."""
+    seen: set[int] = set()
+    shared: set[int] = set()
+    for number, parts in items.items():
+        shared.update(key for key in parts.keys() & seen if comparer.is_mutable(parts[key][1]))
+        if number != _UNTOUCHED:  # the last and largest item
+            seen.update(parts)
+    if not shared:
+        return []
+    places: dict[int, list[tuple[int, int]]] = {key: [] for key in shared}
     for number, parts in items.items():
         mutable = (id(part) for _, part in sorted(parts.values()) if comparer.is_mutable(part))
         for position, key in enumerate(mutable):
             if key in shared:
-                places.setdefault(key, []).append((number, position))
-    return sorted(each for each in places.values() if len(each) > 1)
+                places[key].append((number, position))
+    return sorted(map(sorted, places.values()))

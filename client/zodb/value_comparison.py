@@ -38,22 +38,37 @@ class Comparer:
     def __init__(self, references: ReferenceFormat) -> None:
         cls, persistent_id = references
         self._placeholder_class = cls
-        # A new string hides whether the value also holds the bytes of the oid, as five.intid's key references do.
-        self._reducers: dict[type, Any] = {**dispatch_table, cls: lambda each: (cls, (repr(persistent_id(each)),))}
+        names: dict[int, tuple[object, str]] = {}  # holds each placeholder, so that its id is not reused
+
+        def reduce_reference(each: object) -> object:
+            # A string hides whether the value also holds the bytes of the oid, as five.intid's key references do.
+            if id(each) not in names:
+                names[id(each)] = each, repr(persistent_id(each))
+            return cls, (names[id(each)][1],)
+
+        self._reducers: dict[type, Any] = {**dispatch_table, cls: reduce_reference}
         self._file = BytesIO()
         self._pickler = pickle.Pickler(self._file, PROTOCOL)
         self._pickler.dispatch_table = self._reducers
 
     def is_identical(self, one: object, other: object) -> bool:
         # A canonical pickle needs a Python call for every part of the value, so try the plain pickles first.
-        return self._dump(one) == self._dump(other) or self._dump_canonical(one) == self._dump_canonical(other)
+        return self.dump(one) == self.dump(other) or self._dump_canonical(one) == self._dump_canonical(other)
+
+    def dump(self, value: object) -> bytes:
+        """Return a value's pickle. Values with equal pickles are identical, but the converse does not hold."""
+        self._file.seek(0)
+        self._file.truncate()
+        self._pickler.clear_memo()
+        self._pickler.dump(value)
+        return self._file.getvalue()
 
     def dump_each(self, values: Iterable[object]) -> tuple[list[bytes], list[Parts]]:
-        """Return the pickle and the parts of each value. Values with equal pickles are identical."""
+        """Return the pickle and the parts of each value."""
         pickles, parts = [], []
         memo: Any = self._pickler.memo
         for value in values:
-            pickles.append(self._dump(value))
+            pickles.append(self.dump(value))
             parts.append(memo.copy())
         return pickles, parts
 
@@ -104,13 +119,6 @@ class Comparer:
         reduce = self._reducers.get(type(value))
         return reduce(value) if reduce else value.__reduce_ex__(PROTOCOL)
 
-    def _dump(self, value: object) -> bytes:
-        self._file.seek(0)
-        self._file.truncate()
-        self._pickler.clear_memo()
-        self._pickler.dump(value)
-        return self._file.getvalue()
-
     def _dump_canonical(self, value: object) -> bytes:
         """Pickle a value independently of the order of its sets and of the identity of its immutable parts.
 
@@ -132,7 +140,7 @@ class Comparer:
                     return sets[id(part)][0]
                 sets[id(part)] = len(sets), part
             if cls in (set, frozenset):
-                return [cls, *sorted(part, key=self._dump)]
+                return [cls, *sorted(part, key=self.dump)]
             if issubclass(cls, _GLOBAL_TYPES) or self.is_mutable(part):
                 return None
             return [object, self._reduce(part)]

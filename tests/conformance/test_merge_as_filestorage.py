@@ -385,7 +385,6 @@ def test_a_race_differs_from_zodb_in_two_ways_only(db, zodb, rng, count):
             allowed += None, theirs
         assert ours in allowed, (outcome, case)
         outcomes[outcome] += 1
-    print(outcomes)
     assert len(outcomes) > 2
 
 
@@ -410,7 +409,6 @@ def test_an_undo_succeeds_only_where_zodb_allows_it(db, zodb, rng, count):
             outcome, allowed = "ZODB drops a change", [None]
         assert ours in allowed, (outcome, case)
         outcomes[outcome] += 1
-    print(outcomes)
     assert outcomes["both undo"] and outcomes["both refuse"]
 
 
