@@ -153,7 +153,7 @@ def _drops_change(comparer: Comparer, old: list[Item], *others: list[Item]) -> b
         return True
     if not theirs:
         return False
-    # Comparing all items at once is faster, and also compares the sharing between them.
+    # Comparing all items together is faster, and also compares the sharing between them.
     originals, discarded = _transpose(theirs)
     (found,), (parts,) = comparer.dump_each([discarded])
     if found != comparer.dump(originals) and _has_lost_item(comparer, theirs):
@@ -192,7 +192,7 @@ def _has_lost_sharing(comparer: Comparer, items: list[Item], rows: list[Discarde
 
 
 def _merge_exactly(resolve: Resolver, comparer: Comparer, states: Sequence[Any]) -> Any:
-    """Merge by BTrees' rules, with a number in place of each value. Only an unchanged item keeps its number."""
+    """Merge by BTrees' rules, with a number instead of each value. Only an unchanged item keeps its number."""
     if len({id(state[1]) if state and len(state) > 1 else None for state in states}) > 1:
         raise MergeRefused("the bucket has a different next bucket")
     old, theirs, ours = map(_read_items, states)

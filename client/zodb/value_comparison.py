@@ -122,7 +122,7 @@ class Comparer:
     def _dump_canonical(self, value: object) -> bytes:
         """Pickle a value independently of the order of its sets and of the identity of its immutable parts.
 
-        Each occurrence of an immutable part is described anew. Mutable parts stay in the pickle's memo, which
+        Each occurrence of an immutable part is described again. Mutable parts stay in the pickle's memo, which
         therefore shows their sharing and allows cycles.
         """
         sets: dict[int, tuple[int, object]] = {}  # holds each set, so that its id is not reused
