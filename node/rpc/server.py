@@ -475,6 +475,8 @@ class Server:
         except Exception as error:
             if isinstance(error, TimeoutError) and limit.expired():
                 status = CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline exceeded")
+            elif isinstance(error, grpc.aio.UsageError) and call.connection.close_error is not None:
+                status = CallStatus(grpc.StatusCode.CANCELLED)  # the handler wrote just before it was cancelled
             else:
                 log.exception("an RPC handler failed")
                 status = CallStatus(grpc.StatusCode.UNKNOWN, "internal error in the node; see its log")
