@@ -55,10 +55,13 @@ class RelayPriority:
         self._was_connected = False
         self._postponed_until = -math.inf
 
-    def update(self, now: float) -> None:
-        """Call this periodically, and whenever a connection or the leader changes."""
+    def update(self, now: float, *, is_overloaded: bool = False) -> None:
+        """Call this periodically, and whenever a connection or the leader changes.
+
+        `is_overloaded` means that the event loop is late, so other clients of this process may still be dialing.
+        """
         is_connected = bool(self._table.connected())
-        is_recovering = now < self._postponed_until and self._is_leader_sought()
+        is_recovering = now < self._postponed_until and (is_overloaded or self._is_leader_sought())
         if is_recovering or (self._was_connected and not is_connected):
             self._postponed_until = now + FOLLOWER_RELAYS_AFTER_SECONDS
         self._was_connected |= is_connected

@@ -83,7 +83,8 @@ def _find_leader(client: StatusClient, deadline: float, timeout: float) -> tuple
             raise NoLeader(f"no leader was found ({reasons})")
         client.disconnect([each.address for each in (*statuses, *reported)])
         if not any(status.is_pending for status in statuses):  # otherwise the query itself has waited
-            time.sleep(pause)  # poll, because nodes do not notify commands of elections
+            # Poll, because nodes do not notify commands of elections.
+            time.sleep(min(pause, max(0.0, deadline - time.monotonic())))
             pause = min(2 * pause, MAX_POLL_SECONDS)
 
 

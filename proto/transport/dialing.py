@@ -53,6 +53,8 @@ MAX_TICK_DELAYS = 4
 #: A tick that is this late shows that the event loop is overloaded, and that responses wait in this process. It
 #: counts as this fraction of a tick, because more attempts would add to the load that delays the earlier ones.
 LATE_TICK_SECONDS, LATE_TICK_WEIGHT = 0.1, 0.2
+#: At such a tick, the running attempts must have been silent this much longer before another overlaps them.
+LATE_OVERLAP_SECONDS = 1.0
 #: The maximum number of IP hints in a process. The oldest hint is dropped first.
 MAX_IP_HINTS = 1024
 _MAX_ADDRESS_LENGTH = 300
@@ -218,7 +220,8 @@ class _Dialer(Generic[W, T]):
         if not (self._running or usable):
             raise NoConnection
         # An attempt starts just after a tick, so its silence is rounded to the nearest tick.
-        if due := [way for way in usable if self._find_due_time(way) <= self._elapsed + ATTEMPT_DELAY_SECONDS / 2]:
+        horizon = self._elapsed + (-LATE_OVERLAP_SECONDS if is_late else ATTEMPT_DELAY_SECONDS / 2)
+        if due := [way for way in usable if self._find_due_time(way) <= horizon]:
             self._start_attempt(min(due, key=self._started.__getitem__))
         self._changed.clear()
         # A new attempt has not announced its first step yet.
@@ -238,7 +241,7 @@ class _Dialer(Generic[W, T]):
         if len(running) > len(self._overlaps) or any(each.redial_seconds == math.inf for each in running):
             return math.inf
         times = (each.step_started + self._overlaps[len(running) - 1] * each.redial_seconds for each in running)
-        return max(times, default=0.0)
+        return max(times, default=-math.inf)
 
     def _start_attempt(self, way: W) -> None:
         attempt: Attempt[W, T] = Attempt(way, self._clock, self._on_step)

@@ -37,7 +37,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import FallbackName, parse_addresses
 from raftstorage.proto.databases import MAX_NAME_CHARS, is_default_name
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.transport.dialing import record_ip_hint
+from raftstorage.proto.transport.dialing import LATE_TICK_SECONDS, record_ip_hint
 from raftstorage.proto.versions import Range
 
 from ..loop import Result
@@ -248,7 +248,7 @@ class Replicas:
         self._probe_together(now)
         for connection in self._watcher_connections():
             connection.check(now)
-        self._relay_priority.update(now)
+        self._relay_priority.update(now, is_overloaded=stall > LATE_TICK_SECONDS)
         self._check_leader(now, leader)
         self._check_lag(now)
         self.catch_up.update()  # a replica may have become suspect, or responsive again
