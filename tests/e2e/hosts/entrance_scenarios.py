@@ -19,6 +19,8 @@ SETTLE_SECONDS = 7.0
 #: How far the clock of a tid may differ from this process's conversion of a monotonic time.
 CLOCK_TOLERANCE_SECONDS = 0.05
 CROWD_SIZE, CROWD = 40, "crowd"
+#: A client needs one TLS handshake for its session, and two more if the leader is behind a relay.
+MAX_HANDSHAKES_PER_CLIENT = 4
 
 FAULTS = {
     "killed": lambda lab, node: lab.signal(node, signal.SIGKILL),
@@ -125,11 +127,18 @@ def ways_crowd(lab):
     lab.fault_began = time.monotonic()
     time.sleep(1)
     lab.entrances.start_balancer(HAPROXY)
+    restarted = time.monotonic()
     wait_for_commits(60)
     events, cell = history.read_events(lab.directory), Outcome(f"{lab.outcome.name}, {CROWD_SIZE} clients")
     cell.pause = history.measure_pause(events, "count", writers, lab.fault_began, time.monotonic())
     if cell.pause > MAX_PAUSE_SECONDS * lab.time_scale:
         cell.shortfalls.append(f"writes paused for {cell.pause:.1f} s")
+    first_commits = [history.select(events, "count", each, restarted, float("inf")) for each in writers]
+    recovered = max(min((each["end"] for each in found), default=float("inf")) for found in first_commits)
+    handshakes = len(history.select(events, "handshake", CROWD, lab.fault_began, recovered))
+    cell.health = f"{handshakes} handshakes"
+    if handshakes > MAX_HANDSHAKES_PER_CLIENT * CROWD_SIZE:
+        cell.shortfalls.append(f"the clients started {handshakes} TLS handshakes")
     lab.outcome.cells.append(cell)
     lab.hosts.kill(CROWD)
     lab.watch(0)

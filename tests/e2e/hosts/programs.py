@@ -30,6 +30,7 @@ import ZODB
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
+from raftstorage.proto.transport import client_calls
 from ZODB.blob import Blob
 from ZODB.POSException import ConflictError
 
@@ -138,7 +139,7 @@ def run_client(name: str, think_seconds: str) -> None:
 
 
 def run_counters(name: str, count: str) -> None:
-    """Run `count` clients until the process is killed. Each increments its own counter."""
+    """Run `count` clients until the process is killed. Each increments its own counter. Records handshakes."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     clients = [f"{name}-{number}" for number in range(int(count))]
     think_seconds = min(len(clients) / COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS)
@@ -168,7 +169,13 @@ def run_counters(name: str, count: str) -> None:
                     manager.abort()
             history.write(json.dumps({**event, "end": time.monotonic()}) + "\n")
 
+    def record_handshake(*arguments):
+        event = {"client": name, "operation": "handshake", "result": "ok", "end": time.monotonic()}
+        history.write(json.dumps(event) + "\n")
+        return create_transport(*arguments)
+
     with Path(f"{name}.history").open("a", buffering=1) as history:
+        create_transport, client_calls._create_transport = client_calls._create_transport, record_handshake
         for client in clients:
             threading.Thread(target=repeat, args=(client,)).start()
         signal.pause()

@@ -313,6 +313,7 @@ SHIPPED_OPTIONS = {
         ("raftstorage://a:1?tls=/tls&cache_size=1MB", ("a:1",), {"tls": "/tls", "cache_size": 1 << 20}),
         ("raftstorage://a:1?commit_first=no&blob_dir=/$b", ("a:1",), {"commit_first": False, "blob_dir": "/$b"}),
         ("embedded:/data", "embedded:/data", {}),
+        ("embedded:/data\n", "embedded:/data", {}),
         ("raftstorage+embedded:///data?exclusive=yes", "embedded:/data", {"exclusive": True}),
     ],
 )

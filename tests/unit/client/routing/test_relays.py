@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from raftstorage.client.routing.relays import SearchSchedule, SessionHolds, list_routes
+from raftstorage.client.routing.balancer import ReplicaTable
+from raftstorage.client.routing.relays import (
+    FOLLOWER_RELAYS_AFTER_SECONDS,
+    RelayPriority,
+    SearchSchedule,
+    SessionHolds,
+    list_routes,
+)
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 
@@ -80,3 +87,43 @@ def test_a_session_holds_what_the_node_granted_until_it_ends_or_expires(exchange
     for call, response in exchanges:
         holds.record(call, response, now=0)
     assert next((now for now in range(100) if holds.is_empty(now)), None) == held_seconds
+
+
+def make_cluster_behind_balancer():
+    """Return a table in which only the balancer "lb" is connected, to node 3. Node 1 at "a" leads."""
+    table = ReplicaTable(members={1: "a", 2: "b", 3: "c"}, leader_id=1, leader_address="a")
+    table.add("a"), table.add("b")
+    balancer = table.add("lb")
+    balancer.node_id, balancer.connected, balancer.can_relay = 3, True, True
+    return table
+
+
+@pytest.mark.parametrize(
+    ("leader", "may_search_for_follower"),
+    [
+        ({}, False),
+        ({"last_error": "no response"}, False),
+        ({"last_error": "no response", "relay_error": "refused"}, True),
+        ({"connected": True, "node_id": 1}, True),
+    ],
+)
+def test_a_relay_to_the_leader_comes_first(leader, may_search_for_follower):
+    table = make_cluster_behind_balancer()
+    for name, value in leader.items():
+        setattr(table.replicas["a"], name, value)
+    priority = RelayPriority(table)
+    priority.update(0.0)
+    assert priority.allows(table.replicas["a"], 0.0)
+    assert priority.allows(table.replicas["b"], 0.0) == may_search_for_follower
+
+
+def test_relays_to_followers_wait_after_all_connections_were_lost():
+    table = make_cluster_behind_balancer()
+    priority, (leader, follower, balancer) = RelayPriority(table), table.replicas.values()
+    for now, is_connected in enumerate([True, False, True, True]):
+        balancer.connected = is_connected
+        priority.update(now)
+    leader.connected = True
+    priority.update(4)
+    assert not priority.allows(follower, 2 + FOLLOWER_RELAYS_AFTER_SECONDS)
+    assert priority.allows(follower, 3 + FOLLOWER_RELAYS_AFTER_SECONDS)

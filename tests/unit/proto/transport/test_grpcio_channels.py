@@ -1,0 +1,156 @@
+"""A command's grpcio channel keeps to one connection, and works after a fork and under gevent."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import subprocess
+import sys
+from contextlib import AsyncExitStack, closing, suppress
+
+import grpc.aio
+import pytest
+from raftstorage.node.rpc.server import Server
+from raftstorage.ops.admin import members
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.transport import grpcio_channels
+from raftstorage.proto.transport.admin_channels import open_admin_channel
+from raftstorage.proto.transport.channels import open_channel
+from raftstorage.proto.transport.errors import NotSent
+from raftstorage.proto.transport.tls import client_access
+
+from tests.support.certificates import Authority
+from tests.support.dns import V4, V6
+from tests.support.in_process import Nodes
+from tests.support.polling import until
+
+pytestmark = pytest.mark.integration
+
+#: Children use a catalog after their parent has, and the parent goes on using it.
+FORK = """
+import os, sys
+from raftstorage.client.cluster.catalog import Catalog
+catalog = Catalog(sys.argv[1])
+for number in range(3):
+    catalog.list()
+    if (child := os.fork()) == 0:
+        catalog.create(f"forked{number}")
+        sys.exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+print(sum(each.name.startswith("forked") for each in catalog.list().databases))
+"""
+#: Greenlets use a catalog concurrently, while another greenlet keeps running.
+GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import sys, gevent
+from raftstorage.client.cluster.catalog import Catalog
+catalog, turns = Catalog(sys.argv[1]), []
+def count():
+    while True:
+        turns.append(gevent.sleep(0.001))
+counting = gevent.spawn(count)
+gevent.joinall([gevent.spawn(catalog.create, f"green{number}") for number in range(3)], raise_error=True)
+counting.kill()
+assert turns
+print(sum(each.name.startswith("green") for each in catalog.list().databases))
+"""
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with closing(Nodes(tmp_path_factory.mktemp("node"), count=1)) as nodes:
+        nodes.wait_for_features()
+        yield nodes
+
+
+@pytest.fixture
+def accepted(monkeypatch):
+    """The connections that nodes have accepted."""
+    found, add = [], Server.add_connection
+    monkeypatch.setattr(Server, "add_connection", lambda server, each: found.append(each) or add(server, each))
+    return found
+
+
+@pytest.mark.parametrize("script", [FORK, GEVENT], ids=["fork", "gevent"])
+def test_a_catalog_works_in_any_process(node, script):
+    done = subprocess.run(
+        [sys.executable, "-c", script, node.addresses], capture_output=True, text=True, timeout=120
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "3\n", "")
+
+
+@pytest.mark.parametrize("has_abstract_sockets", sorted({False, sys.platform == "linux"}))
+def test_a_channel_does_not_reconnect(node, accepted, has_abstract_sockets, monkeypatch):
+    monkeypatch.setattr(grpcio_channels, "_HAS_ABSTRACT_SOCKETS", has_abstract_sockets)
+    monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:1")
+
+    async def work():
+        channel = await open_admin_channel({node.addresses: None}, None, 60)
+        async with channel.resources:
+            assert (await channel.stub.Members(pb.MembersRequest())).leader_id == 1
+            before = len(accepted)
+            node.call(lambda: [each.abort(ConnectionError()) for each in accepted])
+            await until(lambda: not channel.is_open())
+            for _ in range(2):
+                with pytest.raises(grpc.aio.AioRpcError) as failed:
+                    await channel.stub.Members(pb.MembersRequest())
+            assert (type(failed.value), len(accepted)) == (NotSent, before)
+
+    asyncio.run(work())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
+def test_another_process_cannot_take_the_connection(monkeypatch):
+    pids = iter([-1, os.getpid()])  # a mock of the first caller's process id
+    monkeypatch.setattr(grpcio_channels, "_read_peer_pid", lambda sock: next(pids))
+
+    async def work():
+        async with AsyncExitStack() as resources:
+            listener, _ = grpcio_channels._listen(resources)
+            stranger, own = (resources.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(2))
+            for each in (stranger, own):
+                each.connect(listener.getsockname())
+            with await grpcio_channels._accept_own_connection(listener) as local:
+                local.send(b"x")
+            assert (stranger.recv(1), own.recv(1)) == (b"", b"x")
+
+    asyncio.run(work())
+
+
+def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(node, accepted, monkeypatch):
+    """A proxy that reloads its configuration sends GOAWAY between the search for the leader and the change."""
+    send_change, attempts = members._send_change, []
+
+    def send_after_reload(client, leader, *args):
+        if not attempts:
+            node.call(lambda: [(each.http2.send_goaway(), each.flush()) for each in accepted])
+            while client._channels[leader].is_open():  # until grpcio has seen the GOAWAY
+                with suppress(grpc.aio.AioRpcError):
+                    client.call_connected(leader, "Members", pb.MembersRequest(), 60)
+        attempts.append(leader)
+        return send_change(client, leader, *args)
+
+    monkeypatch.setattr(members, "_send_change", send_after_reload)
+    reply = members.call_leader([node.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
+    assert (type(reply), len(attempts)) == (pb.TransferLeaderReply, 2)
+
+
+def test_a_host_name_may_end_with_a_dot(tmp_path, names):
+    names.known = {("db1.example.test.", V4): ["127.0.0.1"], ("db1.example.test.", V6): []}
+    tls = Authority().issue(tmp_path / "tls", "peer", hosts=["db1.example.test", "127.0.0.1"])
+
+    async def work(address):
+        async with open_channel(address, client_access(tls)):
+            channel = await open_admin_channel({address: None}, client_access(tls), 60)
+        async with channel.resources:
+            assert (await channel.stub.Members(pb.MembersRequest())).leader_id == 1
+
+    with closing(Nodes(tmp_path, count=1, tls=tls)) as nodes:
+        asyncio.run(work(nodes.addresses.replace("127.0.0.1", "db1.example.test.")))
+
+
+def test_a_node_does_not_import_the_channels_of_commands():
+    program = f"import sys, raftstorage.node.main; sys.exit({grpcio_channels.__name__!r} in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
