@@ -252,16 +252,14 @@ def _plan(
 
 
 def _list_period_ends(keep: Retention, now: float, periods: Periods) -> Iterator[bytes]:
-    """Yield the last tid of each week, month and year whose point in time must stay."""
+    """Yield the midnight that ends each week, month and year whose point in time must stay."""
     ends = set(period_end_times(keep, datetime.fromtimestamp(now, UTC)))
     # The time in a period of wrong tids may not have passed, so the points that were due before it stay too.
     horizon = timestamp_tid(min(ends).timestamp() if ends else now)
     earlier = [each.start for each in periods if each.end > horizon and each.early >= WEEK_SECONDS]
     for tid in (*earlier, find_cutoff(timestamp_tid(now), periods, 0.0)):
         ends.update(period_end_times(keep, datetime.fromtimestamp(max(0.0, tid_to_seconds(tid)), UTC)))
-    # Use the last tid of each period's final minute. The tid just before midnight would not do: tids count every
-    # month as 31 days, so that tid can fall on a day that does not exist.
-    return (timestamp_tid(end.timestamp() - 1)[:4] + b"\xff" * 4 for end in ends)
+    return (timestamp_tid(end.timestamp()) for end in ends)
 
 
 def _measure_delay(archive: Archive, cause: Delay.Cause, limit: bytes, wanted: bytes) -> Delay:

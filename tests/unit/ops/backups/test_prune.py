@@ -31,7 +31,7 @@ from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
-from raftstorage.proto.tids import format_tid_time
+from raftstorage.proto.tids import format_tid_time, parse_point_in_time
 from typer.testing import CliRunner
 from ZODB.POSException import UndoError
 
@@ -110,12 +110,21 @@ def test_a_dry_run_changes_nothing_and_predicts_the_result(site):
     assert json.loads(run(*command, "--json"))["moments"] == preview["kept"]
 
 
-def test_a_monthly_point_restores_at_any_time_up_to_the_end_of_its_month(site):
+@pytest.mark.parametrize("is_pruned_by_older_release", [False, True])
+def test_a_monthly_point_restores_at_any_time_up_to_the_next_month(site, is_pruned_by_older_release, monkeypatch):
+    if is_pruned_by_older_release:  # a mock of release 0.5.0, which stops one tick before midnight
+        end = parse_point_in_time("2025-11-30T23:59")[:4] + b"\xff" * 4
+        monkeypatch.setattr(prune_module, "_list_period_ends", lambda *_: [end])
     site.prune(Retention(days=2, months=12))
-    for at in (listed(site.directory)[0]["to"], "2025-11-30T18:00", "2025-11-30T23:59:59.999999"):
+    for at in (
+        listed(site.directory)[0]["to"],
+        "2025-11-30T18:00",
+        "2025-11-30T23:59:59.999999",
+        "2025-12-01T00:00",
+    ):
         assert day_at(site.directory, at) == "2025-11-30"
     with pytest.raises(NoSuchMoment, match=r"The nearest are 2025-11-30 12:.* and 2025-12-03 12:"):
-        day_at(site.directory, "2025-12-02")
+        day_at(site.directory, "2025-12-01T00:01")
 
 
 def test_a_repeated_prune_writes_nothing(site):
