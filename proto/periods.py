@@ -1,13 +1,15 @@
-"""The periods in which tids did not show the time, and the one rule that turns a time into a tid.
+"""The periods in which tids did not show the time, and the two rules for a time in such a period.
 
 Tids never decrease. After a commit under a clock that was ahead, or while a clock is behind, each tid is only the
 successor of the last. Comparing tids with a time in such a period would select the wrong transactions.
 
-A period has a size: the most by which its tids may be wrong. That size moves a cutoff, and limits what is refused.
+A period has a size: the most by which its tids may be wrong. That size moves the cutoff of a pack or prune.
+It also limits the doubt about a time that selects a state: a read warns of it, and whatever overwrites refuses.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
@@ -17,7 +19,6 @@ from raftstorage.proto.tids import (
     MAX_CLIENT_TID,
     MAX_CLOCK_SKEW_SECONDS,
     MAX_TID,
-    NOW_TOLERANCE_SECONDS,
     Z64,
     format_tid_time,
     previous_tid,
@@ -25,7 +26,9 @@ from raftstorage.proto.tids import (
     timestamp_tid,
 )
 
-#: Beyond this number, old neighbouring periods are merged. That refuses more times, and removes nothing.
+log = logging.getLogger(__name__)
+
+#: Beyond this number, old neighbouring periods are merged. That puts more times in doubt, and removes nothing.
 MAX_PERIODS = 100
 #: A cutoff moves by the errors of this many adjacent periods, so that nightly steps do not hold it for ever.
 MAX_CHAINED_PERIODS = 4
@@ -72,6 +75,8 @@ class WrongPeriod(NamedTuple):
 
 
 Periods = tuple[WrongPeriod, ...]
+#: Receives a result of `describe_doubt`. See `warn_of_doubt` and `refuse_doubt`.
+DoubtHandler = Callable[[str], None]
 
 
 class AmbiguousTime(ValueError):
@@ -107,55 +112,43 @@ def _shift(tid: bytes, seconds: int) -> bytes:
     return Z64 if moved <= 0 else MAX_TID if moved >= tid_to_seconds(MAX_CLIENT_TID) else timestamp_tid(moved)
 
 
-def time_to_tid(
-    requested: bytes,
-    last: bytes,
-    periods: Sequence[WrongPeriod],
-    now: float,
-    *,
-    find_next: Callable[[bytes], bytes],
-    accepts_now: bool = False,
-) -> bytes:
-    """Return the tid up to which transactions had been committed by a time. Do not call this for a given tid.
+def describe_doubt(
+    requested: bytes, last: bytes, periods: Periods, now: float, find_next: Callable[[bytes], bytes]
+) -> str:
+    """Return why a clock's error could change which transaction a time selects, or "". A given tid is certain.
 
     Args:
-        requested: The time, in the format of a tid. The timestamp of a transaction that is dated in the
-            future is returned unchanged.
+        requested: The time, in the format of a tid.
         last: The tid of the latest transaction.
         periods: The recorded periods of the database.
         now: The current time, in Unix seconds.
         find_next: Returns the first transaction after a tid below `last`.
-        accepts_now: The last few seconds mean the latest transaction, whatever its tid. Not for a backup.
-
-    Raises:
-        AmbiguousTime: The error of a period could change which transaction the time selects.
     """
-    future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    period = _find_doubt(requested, merge_periods(periods))
-    # The local clock may be behind, so a time that seems to be in the future may still be in a period.
-    if requested > future and (period is None or _is_timestamp(requested, last, find_next)):
-        return requested
-    if accepts_now and (period or last > future) and is_now(requested, now):
-        return last
+    future, periods = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS), merge_periods(periods)
+    near = _list_adjacent(requested, periods, len(periods))
+    period = _add_up(near) if near else None  # a clock may be set in any number of steps
     if requested < future < last and find_next(requested) > future and not (period and period.end >= last):
         period = WrongPeriod(requested if period is None else period.start, last)  # nobody has recorded it yet
-    if period is not None:
-        low = max(period.start, _shift(requested, -period.early))
-        high = min(period.end, _shift(requested, period.late), last)
-        if low < last and (first := find_next(low)) <= high:
-            raise AmbiguousTime(
-                f"cannot tell which transactions were committed by {format_tid_time(requested)}: a clock was "
-                f"wrong, and timestamps are unreliable {period}. Give a tid instead of a time: "
-                f"{previous_tid(first).hex()} excludes all transactions in doubt, and {high.hex()} includes "
-                "them. `raftstorage log` lists the tids between the two"
-            )
-    return requested
+    # The local clock may be behind, so a time that seems to be in the future may still be in a period.
+    if period is None or (requested > future and _is_timestamp(requested, last, find_next)):
+        return ""
+    low = max(period.start, _shift(requested, -period.early))
+    high = min(period.end, _shift(requested, period.late), last)
+    if low >= last or (first := find_next(low)) > high:
+        return ""
+    return (
+        f"cannot tell which transactions were committed by {format_tid_time(requested)}: a clock was wrong, and "
+        f"timestamps are unreliable {period}. The tid {previous_tid(first).hex()} excludes all transactions in "
+        f"doubt, and {high.hex()} includes them. `raftstorage log` lists the tids between the two"
+    )
 
 
-def _find_doubt(requested: bytes, periods: Periods) -> WrongPeriod | None:
-    """Return the periods at a time as one. A clock may be set in any number of steps, so all errors add up."""
-    near = _list_adjacent(requested, periods, len(periods))
-    return _add_up(near) if near else None
+def warn_of_doubt(doubt: str) -> None:
+    log.warning("warning: %s. The timestamps decide, unless you give a tid instead of a time", doubt)
+
+
+def refuse_doubt(doubt: str) -> None:
+    raise AmbiguousTime(f"{doubt}. Give a tid instead of a time")
 
 
 def _list_adjacent(requested: bytes, periods: Periods, links: int) -> list[WrongPeriod]:
@@ -172,10 +165,6 @@ def _list_adjacent(requested: bytes, periods: Periods, links: int) -> list[Wrong
 def _add_up(periods: Sequence[WrongPeriod]) -> WrongPeriod:
     starts, ends, early, late = zip(*periods, strict=True)
     return WrongPeriod(min(starts), max(ends), min(sum(early), UNKNOWN_ERROR), min(sum(late), UNKNOWN_ERROR))
-
-
-def is_now(requested: bytes, now: float) -> bool:
-    return timestamp_tid(now - NOW_TOLERANCE_SECONDS) <= requested <= timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
 
 
 def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], bytes]) -> bool:

@@ -13,12 +13,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from typing import TypeVar
 
 from raftstorage.client.backup.store_clock import list_store_periods
-from raftstorage.proto.periods import AmbiguousTime, Periods, merge_periods, time_to_tid
+from raftstorage.proto.periods import (
+    AmbiguousTime,
+    DoubtHandler,
+    Periods,
+    describe_doubt,
+    merge_periods,
+    warn_of_doubt,
+)
 from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
@@ -27,6 +35,7 @@ from raftstorage.proto.tids import (
     is_tid,
     next_tid,
     parse_point_in_time,
+    tid_to_seconds,
     timestamp_tid,
     to_utc,
 )
@@ -399,15 +408,16 @@ class Archive:
             f"{self.store.name} is not empty and is not a backup (it contains {others[0]}): use a new directory"
         )
 
-    def resolve_point(self, at: str | bytes | datetime | None) -> bytes:
+    def resolve_point(self, at: str | bytes | datetime | None, on_doubt: DoubtHandler = warn_of_doubt) -> bytes:
         """Return the tid to restore for a requested point in time.
 
         Args:
             at: A tid, a datetime, or either as a string. A time without a zone is in UTC. None means the latest.
+            on_doubt: Called if the tids were wrong at that time. Whatever overwrites must pass `refuse_doubt`.
 
         Raises:
-            NoSuchMoment: The point is before or after the backup, or a pack or prune has removed it, or it is a
-                time at which the tids were wrong.
+            NoSuchMoment: The point is before or after the backup, or a pack or prune has removed it, or
+                `on_doubt` has refused it.
         """
         last = self.manifest.last
         if at is None:
@@ -419,7 +429,7 @@ class Archive:
                 )
             return last
         requested, is_tid = parse_point(at)
-        requested = requested if is_tid else self.resolve_time(requested)
+        self.check_time(at, on_doubt)
         tolerance = 0.0 if is_tid else FUTURE_TOLERANCE_SECONDS
         known = max(last, timestamp_tid(self.manifest.complete_until + tolerance))
         if requested > known:
@@ -449,13 +459,15 @@ class Archive:
         """Return the periods that the database has recorded, and those that the store's timestamps show."""
         return merge_periods((*self.manifest.wrong_periods, *list_store_periods(self.store, self.manifest)))
 
-    def resolve_time(self, requested: bytes) -> bytes:
-        """Apply `time_to_tid` to the backup. Raises NoSuchMoment if the time is in a period of wrong tids."""
-        last, periods = self.manifest.last, self.list_wrong_periods()
+    def check_time(self, at: str | bytes | datetime, on_doubt: DoubtHandler) -> None:
+        """Call `on_doubt` if `at` is a time at which the tids were wrong. A refusal becomes NoSuchMoment."""
+        (requested, is_tid), last = parse_point(at), self.manifest.last
+        find_next = partial(self.next_transaction, point=last)
         try:
-            return time_to_tid(
-                requested, last, periods, time.time(), find_next=lambda tid: self.next_transaction(tid, last)
-            )
+            if doubt := not is_tid and describe_doubt(
+                requested, last, self.list_wrong_periods(), time.time(), find_next
+            ):
+                on_doubt(doubt)
         except AmbiguousTime as error:
             raise NoSuchMoment(str(error)) from None
 
@@ -471,10 +483,18 @@ class Archive:
             return low
         return self.manifest.latest_restorable(point)
 
-    def _resolve(self, point: bytes) -> bytes:
-        """Return the tid under which the backup stores the state at exactly `point`."""
+    def find_state(self, point: bytes) -> bytes | None:
+        """Return the tid under which the backup stores the state at `point`, or None if it lacks that state."""
         found = self.latest_state(point)
-        if found >= point and self.last_transaction(found) != Z64:
+        if found < point and not any(point[4:]):
+            # Releases up to 0.5.0 have kept each week, month and year only up to the last tid before midnight.
+            point = timestamp_tid(tid_to_seconds(point) - 1)[:4] + b"\xff" * 4
+        return found if found >= point else None
+
+    def _resolve(self, point: bytes) -> bytes:
+        """Like `find_state`, but raise NoSuchMoment with the nearest points."""
+        found = self.find_state(point)
+        if found is not None and self.last_transaction(found) != Z64:
             return found
         spans = self.spans()
         if not spans:

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.periods import AmbiguousTime, time_to_tid
+from raftstorage.proto.periods import describe_doubt
 from raftstorage.proto.tids import Z64, format_tid_time, tid_to_seconds
 
 from .archive import Archive, parse_point
@@ -168,25 +168,18 @@ class SetIndex:
         Renames and cuts are dated by the clock that dates the tids, so the error does not affect a given tid.
         """
         requested, is_tid = parse_point(at)
-        if is_tid:
-            return
-        # The default database also has the periods from before the other database was created.
-        manifests = filter(None, map(self._read_intact_manifest, {"", entry.id}))
-        recorded = [(*each.wrong_periods, *each.store_periods) for each in manifests]
-        if not any(recorded) or not (changes := histories.list_owner_changes(entry)):
+        if is_tid or not (changes := histories.list_owner_changes(entry)):
             return
         now = tid_to_seconds(max(requested, changes[-1]))  # no change counts as dated in the future
-        try:
-            for periods in recorded:
-                time_to_tid(
-                    requested, changes[-1], periods, now, find_next=lambda tid: changes[bisect(changes, tid)]
+        # The default database also has the periods from before the other database was created.
+        for database_id in filter(self._read_intact_manifest, {"", entry.id}):
+            periods = self.archive(database_id).list_wrong_periods()
+            if describe_doubt(requested, changes[-1], periods, now, lambda tid: changes[bisect(changes, tid)]):
+                raise NoSuchMoment(
+                    f"cannot tell which database was named {entry.name!r} at {format_tid_time(requested)}: a "
+                    "clock was wrong when the name changed its owner. Give a tid instead of a time, or an id "
+                    f"instead of the name. {histories.describe_candidates(entry.name)}"
                 )
-        except AmbiguousTime:
-            raise NoSuchMoment(
-                f"cannot tell which database was named {entry.name!r} at {format_tid_time(requested)}: a clock "
-                "was wrong when the name changed its owner. Give a tid instead of a time, or an id instead of "
-                f"the name. {histories.describe_candidates(entry.name)}"
-            ) from None
 
     def added_since(self, cut: Cut) -> list[Member]:
         """Return the databases that are in no cut yet, because the runs that saved them did not complete."""

@@ -19,6 +19,7 @@ from urllib.parse import unquote
 import zope.interface
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.periods import warn_of_doubt
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
 
@@ -108,7 +109,7 @@ class BackupStorage:
     Args:
         place: The backup's location: a directory, or a URL such as s3://bucket/prefix.
         at: The point in time: a datetime, a tid, or either as a string. A time without a zone is in UTC. The
-            default is the latest state in the backup.
+            default is the latest state in the backup. If a clock was wrong at that time, a warning is logged.
         blob_dir: The directory for downloaded blobs. The default is a temporary directory that `close` deletes.
         key_file: The key file of an encrypted backup. The default is the variable RAFTSTORAGE_BACKUP_KEY_FILE.
         storage: In a backup of several databases, a database's id, or the name that it had at the time `at`, as
@@ -132,7 +133,10 @@ class BackupStorage:
         protect_zodb_connections()
         self._archive = _select_archive(open_store(place, key_file), storage, at)
         manifest = self._archive.manifest
-        self._point = self._archive.resolve_point(at)
+        self._time_doubts: list[str] = []  # for `Connection.revert`
+        self._point = self._archive.resolve_point(at, self._time_doubts.append)
+        for doubt in self._time_doubts:
+            warn_of_doubt(doubt)
         self._list_wrong_periods = self._archive.list_wrong_periods  # for `cluster.times`
         self._parts = manifest.restore_chain(self._point)  # oldest segment first
         self._lock = threading.RLock()

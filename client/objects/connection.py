@@ -76,6 +76,7 @@ class Connection:
         self.indexing: IndexUpdater = IndexUpdater(self)
         self._unfinished = UnfinishedObjects(self)
         self.has_lost_changes = False  # True if closing the database aborted uncommitted changes
+        self._time_doubts: list[str] = []  # why the time of a historical connection may be wrong
         self.is_shared = False  # True while an event loop and a worker thread both use the connection
         self.keeps_objects = False  # True if its objects stay in use after the transaction, so it is not reused
         # Oids to invalidate at the next transaction boundary, because a change to the object was rejected or the
@@ -238,6 +239,7 @@ class Connection:
         Raises:
             RevertRefused: Shared objects were refused, a changed object may be an ancestor, the backup may be
                 of another database, or the object is part of a Zope site or of another of the `databases`.
+                Also raised if `then` was selected by a time at which a clock was wrong.
         """
         self._require_open()
         return revert_module.revert(self, then, shared)

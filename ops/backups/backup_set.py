@@ -27,6 +27,7 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.periods import DoubtHandler, warn_of_doubt
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid, previous_tid, timestamp_tid
 
 log = logging.getLogger(__name__)
@@ -91,13 +92,15 @@ class BackupSet(SetIndex):
         found = (each for each in archives if is_backup_of(each, cluster))
         return max(found, key=lambda each: each.manifest.last, default=None)
 
-    def resolve(self, at: str | bytes | datetime | None, only: Sequence[str] = ()) -> list[RestorePoint]:
+    def resolve(
+        self, at: str | bytes | datetime | None, only: Sequence[str] = (), on_doubt: DoubtHandler = warn_of_doubt
+    ) -> list[RestorePoint]:
         """Return the state of each database at a point in time, the default database first.
 
-        The databases and their names are those of the first cut from that time on. `at` is as for
-        `Archive.resolve_point`. Raises NoSuchMoment if any database cannot be restored to that point, or if `at`
-        is None and the latest state may have split transactions. For an explicit time, that is only a warning.
-        `only` limits the result to the backups at these locations.
+        The databases and their names are those of the first cut from that time on. For `at` and `on_doubt`,
+        see `Archive.resolve_point`. Raises NoSuchMoment if any database cannot be restored to that point, or if
+        `at` is None and the latest state may have split transactions. For an explicit time, that is only a
+        warning. `only` limits the result to the backups at these locations.
         """
         latest = cut = self.require_latest_cut()
         requested = MAX_TID if at is None else self._check_not_future(latest, at)
@@ -127,8 +130,8 @@ class BackupSet(SetIndex):
                 raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
             if at is not None and not only:
                 self._require_certain_name(entry, histories, at)
-            if at is not None and not parse_point(at)[1]:
-                archive.resolve_time(requested)  # refuses a time at which this database's tids were wrong
+            if at is not None:
+                archive.check_time(at, on_doubt)
             point = self.stored_point(entry, requested)
             if point is None:
                 reason = f"a pack or prune has removed that point in time from the database {entry.name}"
@@ -215,8 +218,7 @@ class BackupSet(SetIndex):
         point = min(requested, entry.last)
         if point == Z64 or point < entry.first:
             return Z64
-        found = self.archive(entry.id).latest_state(point)
-        return found if found >= point else None
+        return self.archive(entry.id).find_state(point)
 
     def common_ranges(self) -> Ranges:
         """Return the points in time that `resolve` accepts without the risk of a split, up to the latest cut."""

@@ -25,6 +25,7 @@ from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.periods import DoubtHandler, warn_of_doubt
 from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_size
@@ -33,7 +34,9 @@ from raftstorage.proto.util.text import format_size
 STOP_TIMEOUT_SECONDS = 600.0
 
 
-def select_one(location: str, name: str, at: str, *, allow_empty: bool = False) -> RestorePoint:
+def select_one(
+    location: str, name: str, at: str, *, allow_empty: bool = False, on_doubt: DoubtHandler = warn_of_doubt
+) -> RestorePoint:
     """Return the state of the database `name`, or without a name of the database at `location` itself.
 
     Raises NoSuchMoment if that state has no transaction, unless `allow_empty` is set.
@@ -46,7 +49,7 @@ def select_one(location: str, name: str, at: str, *, allow_empty: bool = False) 
         BackupSet(store).find(DEFAULT_DATABASE, at)
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
     archive = open_archive(location)
-    source = RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None))
+    source = RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None, on_doubt))
     if not allow_empty:
         _require_data([source], location)
     return source

@@ -12,6 +12,7 @@ from raftstorage.ops.connect.ancestry import compare_restore_point, read_positio
 from raftstorage.ops.inspection.log import revisions_of
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.epochs import Ancestry, was_committed_separately
+from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.tids import Z64, next_tid
 
 #: The number of records, from each end of a backup, that are looked up in the database to find common history.
@@ -28,6 +29,7 @@ class RevertSource:
 
     def __init__(self, location: str, at: str, storage: ClientStorage, *, force: bool) -> None:
         archive = find_backup(location, storage.cluster, at)
+        archive.check_time(at, refuse_doubt)
         self.backup = BackupStorage(archive.store.name, at=at)
         self._refusal = f"cannot revert from {archive.store.name}"
         self._storage = storage

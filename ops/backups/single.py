@@ -97,7 +97,7 @@ def list_points(archive: Archive, *, as_json: bool) -> Outcome:
         "problems": problems,
     }
     lines = [f"{first} to {last}: any point in time" if every else last for first, last, every in spans]
-    lines += [f"{period}: a clock was wrong, so some points can be restored by tid only" for period in periods]
+    lines += [f"{period}: a clock was wrong, so only a tid selects a point with certainty" for period in periods]
     for problem in () if as_json else problems:
         echo(f"{problem}. Points in time that depend on it are not listed", err=True)
     files = f"segments: {len(manifest.parts)}, blobs: {blobs}"

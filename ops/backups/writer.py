@@ -40,11 +40,12 @@ from raftstorage.ops.backups.source_site import (
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.delays import CONFIRMABLE_CAUSES
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.periods import update_periods
 from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.stores.window import RequestWindow
-from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, next_tid, timestamp_tid
+from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.files import start_writeback
 
 #: A segment is closed and published at this size, so that a later failure does not lose it.
@@ -173,8 +174,15 @@ def _record_source(old: Manifest, cluster: Cluster, complete_at: float) -> Manif
 
 
 def _record_clock(old: Manifest, clock: ClockEvidence) -> Manifest:
-    periods, confirmed_at = update_periods(old.wrong_periods, clock.periods), clock.confirmed_at
-    return replace(old, wrong_periods=periods, trusted_time=clock.trusted_time, confirmed_at=confirmed_at)
+    if clock.confirmed_at > old.confirmed_at and old.delay_cause in CONFIRMABLE_CAUSES:
+        old = replace(old, delay_cause=0, delay_seconds=0.0)  # the run must not report a delay that has ended
+    return replace(
+        old,
+        wrong_periods=update_periods(old.wrong_periods, clock.periods),
+        trusted_time=clock.trusted_time,
+        confirmed_at=clock.confirmed_at,
+        is_time_confirmed=clock.is_time_confirmed,
+    )
 
 
 def _last_pack_number(manifest: Manifest, cluster: Cluster) -> int:
@@ -362,8 +370,6 @@ class _Run:
         begin = done.last
         part, more = self.write(begin)
         self._update_position(part)
-        future = timestamp_tid(source.complete_at + MAX_CLOCK_SKEW_SECONDS)
-        is_confirmed = self.clock.is_time_confirmed and part.last <= future
 
         def add(old: Manifest) -> Manifest | None:
             if old.last != begin or is_superseded(old, self._cluster):
@@ -377,7 +383,6 @@ class _Run:
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
-                compared_until=part.last if is_confirmed and old.compared_until >= begin else old.compared_until,
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

@@ -19,6 +19,7 @@ from raftstorage.ops.inspection.joint import describe_split_commits, latest_tids
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import echo, print_result, prompt
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.tids import format_tid_time
 from raftstorage.proto.util.text import format_count, format_size
 
@@ -61,7 +62,11 @@ def run_in_place(
             target.invalidations.needs_oids = False
         if not dry_run:
             require_operator(targets[0])
-        sources = [select_one(location, storage, at)] if storage else _select(location, targets, at)
+        sources = (
+            [select_one(location, storage, at, on_doubt=refuse_doubt)]
+            if storage
+            else _select(location, targets, at)
+        )
         plans, tid, held_seconds = restore_in_place(list(zip(sources, targets, strict=True)), confirm)
     if tid is not None:
         others = "".join(f" --with {_name(each)}" for each in targets[1:])
@@ -95,9 +100,11 @@ def _select(location: str, targets: Sequence[Cluster], at: str) -> list[RestoreP
         raise CommandError(f"cannot restore several databases from {location}: it was not made with backup --all")
     archives = [find_backup(location, each, at) for each in targets]
     if len(targets) == 1:
-        return [RestorePoint(_name(targets[0]), archives[0], archives[0].resolve_point(at or None))]
+        return [RestorePoint(_name(targets[0]), archives[0], archives[0].resolve_point(at or None, refuse_doubt))]
     locations = [each.store.name for each in archives]
-    points = {each.archive.store.name: each for each in BackupSet(store).resolve(at or None, only=locations)}
+    points = {
+        each.archive.store.name: each for each in BackupSet(store).resolve(at or None, locations, refuse_doubt)
+    }
     for target, wanted in zip(targets, locations, strict=True):
         if wanted not in points:
             raise CommandError(

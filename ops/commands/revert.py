@@ -22,6 +22,7 @@ from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_com
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
+from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
     TIME_FORMAT_HELP,
@@ -255,4 +256,4 @@ def _resolve_time(db: Database, at: str) -> bytes:
     if tid > seconds_to_tid(time.time() + MAX_CLOCK_SKEW_SECONDS):
         raise ValueError(f"{at} is in the future. Times are in UTC unless they name a zone")
     db.storage.catch_up()
-    return min(resolve_time(db.storage, tid), db.storage.lastTransaction())
+    return min(resolve_time(db.storage, tid, refuse_doubt), db.storage.lastTransaction())

@@ -11,16 +11,18 @@ from raftstorage.proto import CONFIRMED_TIME_LEVEL, HISTORY_LEVEL, PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.delays import find_period_delay, format_warning
 from raftstorage.proto.periods import (
+    DoubtHandler,
     Periods,
     decode_periods,
+    describe_doubt,
     encode_periods,
     find_cutoff,
-    is_now,
     merge_periods,
-    time_to_tid,
+    warn_of_doubt,
 )
 from raftstorage.proto.tids import (
     MAX_CLOCK_SKEW_SECONDS,
+    NOW_TOLERANCE_SECONDS,
     Z64,
     is_tid,
     next_tid,
@@ -71,20 +73,29 @@ def read_storage_periods(storage: Any) -> Periods:
     return tuple(getattr(storage, "_list_wrong_periods", tuple)())
 
 
-def resolve_time(storage: Any, requested: bytes, *, accepts_now: bool = True) -> bytes:
-    """Apply `time_to_tid` to any ZODB storage. Raises ValueError if the time is in a period of wrong tids."""
-    return time_to_tid(
-        requested,
-        storage.lastTransaction(),
-        read_storage_periods(storage),
-        time.time(),
-        find_next=lambda tid: next(iter(storage.iterator(next_tid(tid)))).tid,
-        accepts_now=accepts_now,
-    )
+def resolve_time(
+    storage: Any, requested: bytes, on_doubt: DoubtHandler = warn_of_doubt, *, accepts_now: bool = True
+) -> bytes:
+    """Return the tid for a time in any ZODB storage. With `accepts_now`, the present means the latest tid."""
+    last, periods, now = storage.lastTransaction(), read_storage_periods(storage), time.time()
+    if accepts_now and _means_latest(requested, last, periods, now):
+        return bytes(last)
+    if doubt := describe_doubt(
+        requested, last, periods, now, lambda tid: next(iter(storage.iterator(next_tid(tid)))).tid
+    ):
+        on_doubt(doubt)
+    return requested
+
+
+def _means_latest(requested: bytes, last: bytes, periods: Periods, now: float) -> bool:
+    """Return whether the time is the present, and the tids do not show which transactions precede it."""
+    future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
+    is_now = timestamp_tid(now - NOW_TOLERANCE_SECONDS) <= requested <= future
+    return is_now and (last > future or any(each.has_time(requested) for each in periods))
 
 
 def resolve_point(storage: Any, text: str, *, accepts_now: bool = True) -> bytes:
-    """Return the tid for a tid or a time from a user. Raises ValueError if it is invalid or ambiguous."""
+    """Return the tid to read for a tid or a time from a user. Raises ValueError if the text is invalid."""
     point = parse_point_in_time(text)
     return point if is_tid(text) else resolve_time(storage, point, accepts_now=accepts_now)
 
@@ -100,7 +111,7 @@ def resolve_pack_time(evidence: ClockEvidence, requested: bytes, last: bytes, no
         log.warning("%s", format_warning("the pack", pb.Delay(cause=pb.Delay.TRUSTED_TIME, seconds=now - trusted)))
         requested = timestamp_tid(max(0.0, trusted - age))
     future = timestamp_tid(now + MAX_CLOCK_SKEW_SECONDS)
-    if is_now(requested, now) and (last > future or any(each.has_time(requested) for each in periods)):
+    if _means_latest(requested, last, periods, now):
         cutoff = last
     else:
         cutoff = requested if requested > future else find_cutoff(requested, periods, evidence.confirmed_at)

@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from persistent import Persistent
@@ -43,6 +44,8 @@ def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolic
         raise ValueError(
             "revert requires an earlier version of the object: get it from `db.at(...)` or from a backup"
         )
+    for doubt in chain(*(getattr(each, "_time_doubts", ()) for each in (source, source.db().storage))):
+        raise RevertRefused(f"{doubt}. Select the earlier state by a tid instead of a time")
     name = source.db().database_name
     if source.db() is not connection.db() and connection.db().databases.get(name) is source.db():
         raise RevertRefused(

@@ -25,7 +25,9 @@ from raftstorage.node.service.writes import periods
 from raftstorage.node.upkeep import supervisor
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.ops.admin.polling import ClusterPoller
+from raftstorage.ops.backups import set_job
 from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.cleanup import clean_up_cuts
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.cli import app
 from raftstorage.ops.sites.promote import new_takeover_id, switch_over
@@ -87,6 +89,10 @@ class Site(ExitStack):
             self._date_files()
             self._clock.compare_clocks(job)
 
+        def date_and_clean_up_cuts(root: Any) -> None:
+            self._date_files()  # ages count from the newest cut, which has the real date until now
+            clean_up_cuts(root)
+
         monkeypatch.setattr(periods, "MIN_STEP_SECONDS", MAX_CLOCK_SKEW_SECONDS)
         monkeypatch.setattr(periods, "CHECK_INTERVAL_SECONDS", 0)
         monkeypatch.setattr(periods, "read_uptime", lambda: read_uptime() + self._uptime)
@@ -101,6 +107,7 @@ class Site(ExitStack):
                 in_process, "Node", partial(Node, upkeep=UpkeepOptions({"pack-days": str(KEEP_DAYS)}))
             )
         monkeypatch.setattr(BackupJob, "_compare_clocks", compare_clocks)
+        monkeypatch.setattr(set_job, "clean_up_cuts", date_and_clean_up_cuts)
 
     def _add_nodes(self, name: str) -> Nodes:
         nodes = self.enter_context(closing(Nodes(self._directory / name, count=1)))

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from raftstorage.client.backup.cuts import MIN_RETAINED_CUTS
 
 from tests.unit.ops.backups.simulated_time import DAY
 from tests.unit.ops.retention_year import HOUR, KEEP_DAYS, Site, command
@@ -73,6 +74,8 @@ def test_history_stays_within_its_margin_or_status_says_why(
                 site.commit()
             site.run_upkeep()
             excess, findings = site.measure_excess_days(), site.read_findings()
+            # Each change of the members keeps one more cut.
+            assert len(list(site.backup.glob("CUT-*"))) <= MIN_RETAINED_CUTS + 3 + day // 7, f"day {day}"
             assert findings or excess <= REPORT_MARGIN_DAYS, f"day {day}"
             if habit.margin_days is not None:
                 assert excess <= habit.margin_days, f"day {day}"
@@ -95,7 +98,9 @@ def confirm_and_catch_up(site: Site) -> None:
         command(*confirm, text="no\n")
     assert len(site.read_findings()) == len(before)
     assert "the time is confirmed" in command(*confirm, text="yes\n")
+    assert site.read_findings() == []
     site.run_upkeep()
+    assert site.read_findings() == []
     assert site.measure_excess_days() <= 0.1
     site.run_upkeep()  # reports the prune's result
     assert site.read_findings() == []

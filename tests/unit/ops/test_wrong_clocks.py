@@ -1,16 +1,18 @@
 """Every path that turns a time into a tid, against every state of the clock.
 
 The database has the values 1 to 4, committed ten minutes apart. Each path asks for a time between 2 and 3, and
-must give 2, or refuse and change nothing. A pack or prune must keep 2, and must not fail.
+must give 2 under a right clock. Otherwise a path that overwrites must refuse and change nothing, and any other
+path must warn, with tids on both sides of 2. A pack or prune must keep 2, and must not fail.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import threading
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -27,6 +29,7 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.times import read_periods
+from raftstorage.client.objects import RevertRefused
 from raftstorage.node.node import Node
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.node.upkeep.options import UpkeepOptions
@@ -46,7 +49,7 @@ pytestmark = pytest.mark.integration
 
 #: The start is in the future, because gRPC compares its deadlines with the real clock.
 START, STEP, HOUR = "2080-03-01", 600, 3600
-REFUSAL = "a clock was wrong"
+DOUBT = "a clock was wrong"
 #: The error of the clock at each of the four commits, and the real time that passes after them.
 STATES = {
     "right": ((0, 0, 0, 0), 0),
@@ -186,8 +189,19 @@ def restore(site: Site, at: str, suffix: str = "", *options: str) -> int:
     return read_value(f"embedded:{site.directory}/new")
 
 
-def restore_in_place(site: Site, at: str) -> int:
-    command("restore", site.backup, "--in-place", "--at", at, "--to", site.address, "--yes")
+def restore_in_place(site: Site, at: str, suffix: str = "", *options: str) -> int:
+    command("restore", site.backup + suffix, "--in-place", "--at", at, "--to", site.address, "--yes", *options)
+    return read_value(site.address)
+
+
+def revert_in_python(site: Site, at: str, *, from_backup: bool = False) -> int:
+    with open_database(site.address) as db, ExitStack() as stack:
+        if from_backup:
+            past = stack.enter_context(open_database(BackupStorage(site.backup, at=at))).connect()
+        else:
+            past = db.at(site.when if at[4] == "-" else bytes.fromhex(at))
+        with past, db.transaction() as connection:
+            connection.revert(past.root["folder"])
     return read_value(site.address)
 
 
@@ -223,31 +237,49 @@ PATHS: dict[str, Callable[[Site, str], int]] = {
     "restore": restore,
     "restore --all": lambda site, at: restore(site, at, "-all", "--all"),
     "restore --in-place": restore_in_place,
+    "restore --in-place --storage": lambda site, at: restore_in_place(site, at, "-all", "--storage", "1"),
+    "Connection.revert": revert_in_python,
+    "Connection.revert from a backup": partial(revert_in_python, from_backup=True),
     "a restored copy": read_restored_copy,
     "an imported copy": read_imported_copy,
     "a secondary site": read_secondary_site,
 }
 
 
+def check_doubt(site: Site, path: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Check that a path refuses if it overwrites and otherwise warns, and that the right tid is among its tids."""
+    if "revert" in path or "in-place" in path:
+        with pytest.raises((ValueError, RevertRefused), match=DOUBT) as refusal:
+            PATHS[path](site, site.when.isoformat())
+        message = str(refusal.value)
+    else:
+        PATHS[path](site, site.when.isoformat())
+        message = caplog.text
+    low, high = re.findall(r"(\w{16}) (?:excludes|includes)", message)[:2]
+    assert low <= site.tid.hex() <= high
+    assert read_value(site.address) == 4
+
+
 @pytest.mark.parametrize("path", PATHS)
-def test_a_time_gives_the_right_state_or_is_refused(built: tuple[str, Site], site: Site, path: str) -> None:
+def test_a_time_gives_the_right_state_or_is_in_doubt(
+    built: tuple[str, Site], site: Site, path: str, caplog: pytest.LogCaptureFixture
+) -> None:
     if built[0] == "right":
         assert PATHS[path](site, site.when.isoformat()) == 2
+        assert DOUBT not in caplog.text
         return
-    with pytest.raises(ValueError, match=REFUSAL):
-        PATHS[path](site, site.when.isoformat())
-    assert read_value(site.address) == 4
+    check_doubt(site, path, caplog)
+    shutil.rmtree(site.directory / "new", ignore_errors=True)
+    caplog.clear()
     if "copy" not in path and "site" not in path:
         assert PATHS[path](site, site.tid.hex()) == 2
+        assert DOUBT not in caplog.text
 
 
-def test_export_refuses_the_time(built: tuple[str, Site], site: Site) -> None:
-    export = "export", site.directory / "Data.fs", "--from", site.address, "--since", site.when.isoformat()
-    if built[0] == "right":
-        assert "2 transactions" in command(*export)
-    else:
-        with pytest.raises(ValueError, match=REFUSAL):
-            command(*export)
+def test_export_warns_of_the_time(built: tuple[str, Site], site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    shown = command("export", site.directory / "Data.fs", "--from", site.address, "--since", site.when.isoformat())
+    assert (DOUBT in caplog.text) == (built[0] != "right")
+    assert "2 transactions" in shown or built[0] != "right"
 
 
 @pytest.mark.parametrize("path", ["pack", "Database.pack", "prune"])
@@ -272,7 +304,7 @@ def test_deletions_go_on_and_keep_the_state_of_their_cutoff(
 def test_a_backup_lists_its_periods_and_an_earlier_restore_has_none(built: tuple[str, Site], site: Site) -> None:
     periods = Archive(open_store(site.backup)).manifest.wrong_periods
     assert len(periods) == (built[0] != "right" and "older software" not in built[0])
-    assert command("backup", "list", site.backup).count("by tid only") == (built[0] != "right")
+    assert command("backup", "list", site.backup).count("only a tid") == (built[0] != "right")
     for period in periods if "ahead" in built[0] else ():
         assert read_value(site.address, period.start) == 1
         command("restore", site.backup, "--at", period.start.hex(), "--dir", site.directory / "new")
@@ -340,20 +372,23 @@ def test_commands_delete_nothing_after_a_running_node_has_seen_its_clock_step(
 
 
 @pytest.mark.parametrize(
-    "path", ["BackupStorage", "restore", "restore --all", "a restored copy", "a secondary site"]
+    "path",
+    ["BackupStorage", "restore", "restore --all", "restore --in-place", "a restored copy", "a secondary site"],
 )
 @pytest.mark.parametrize("built", ["was ahead, and older software recorded nothing"], indirect=True)
-def test_the_store_exposes_an_unrecorded_period(site: Site, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_store_exposes_an_unrecorded_period(
+    site: Site, path: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     SimulatedTime(monkeypatch, START).set(site.now + DAY)
-    with pytest.raises(ValueError, match=REFUSAL):
-        PATHS[path](site, site.when.isoformat())
+    check_doubt(site, path, caplog)
 
 
 @pytest.mark.parametrize("built", ["was ahead, and real time has caught up"], indirect=True)
-def test_a_restore_on_a_machine_whose_clock_is_behind_refuses(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_on_a_machine_whose_clock_is_behind_warns(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     SimulatedTime(monkeypatch, START).set(site.now - 30 * DAY)
-    with pytest.raises(ValueError, match=REFUSAL):
-        restore(site, site.when.isoformat())
+    check_doubt(site, "restore", caplog)
 
 
 def test_a_clock_that_returns_leaves_the_earlier_times_usable(
@@ -366,7 +401,7 @@ def test_a_clock_that_returns_leaves_the_earlier_times_usable(
 
 
 def test_an_embedded_database_records_a_period_when_it_opens(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock, address = SimulatedTime(monkeypatch, START), f"embedded:{tmp_path}/db"
     monkeypatch.setattr("raftstorage.node.embedded.service.LocalService._tick_seconds", HOUR)
@@ -376,8 +411,8 @@ def test_an_embedded_database_records_a_period_when_it_opens(
         with open_database(address) as db, db.transaction() as connection:
             connection.root()["folder"] = PersistentMapping(value=value)
     clock.set(real + DAY)
-    with pytest.raises(ValueError, match=REFUSAL):
-        read_value(address, datetime.fromtimestamp(real + 3 * STEP, UTC))
+    read_value(address, datetime.fromtimestamp(real + 3 * STEP, UTC))
+    assert DOUBT in caplog.text
 
 
 def test_too_many_periods_are_merged_without_losing_any_time() -> None:

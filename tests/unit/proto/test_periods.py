@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 
 import pytest
 from raftstorage.proto.periods import (
     MAX_PERIODS,
-    AmbiguousTime,
     WrongPeriod,
     decode_periods,
+    describe_doubt,
     encode_periods,
     find_cutoff,
     merge_periods,
-    time_to_tid,
 )
 from raftstorage.proto.tids import Z64, previous_tid, timestamp_tid
 
@@ -64,20 +64,13 @@ def test_years_of_nightly_steps_keep_recent_doubts_small() -> None:
     assert find_cutoff(at(200 * DAY), periods, 0) >= at(165 * DAY)
 
 
-@pytest.mark.parametrize(("seconds", "is_refused"), [(-61, False), (-59, True), (119, True), (121, False)])
-def test_a_time_is_refused_only_if_the_error_could_select_another_transaction(
-    seconds: int, is_refused: bool
+@pytest.mark.parametrize(("seconds", "is_doubtful"), [(-61, False), (-59, True), (119, True), (121, False)])
+def test_a_time_is_in_doubt_only_if_the_error_could_select_another_transaction(
+    seconds: int, is_doubtful: bool
 ) -> None:
-    tids, requested = [at(0), at(HOUR), at(2 * HOUR)], at(HOUR + seconds)
-    periods = [WrongPeriod(Z64, tids[-1], 120, 60)]
-
-    def resolve() -> bytes:
-        return time_to_tid(
-            requested, tids[-1], periods, START + DAY, find_next=lambda tid: tids[bisect_right(tids, tid)]
-        )
-
-    if is_refused:
-        with pytest.raises(AmbiguousTime, match=f"by up to 120 s.*{previous_tid(tids[1]).hex()} excludes"):
-            resolve()
-    else:
-        assert resolve() == requested
+    tids = [at(0), at(HOUR), at(2 * HOUR)]
+    periods = (WrongPeriod(Z64, tids[-1], 120, 60),)
+    doubt = describe_doubt(
+        at(HOUR + seconds), tids[-1], periods, START + DAY, lambda tid: tids[bisect_right(tids, tid)]
+    )
+    assert re.search(f"by up to 120 s.*{previous_tid(tids[1]).hex()} excludes" if is_doubtful else r"\A\Z", doubt)

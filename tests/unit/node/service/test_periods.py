@@ -1,4 +1,4 @@
-"""A model of one node with a faulty clock. A time must give the state of that real time, or be refused."""
+"""A model of one node with a faulty clock. A time must give the state of that real time, or be in doubt."""
 
 from __future__ import annotations
 
@@ -15,11 +15,10 @@ from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.periods import (
-    AmbiguousTime,
     Periods,
     decode_periods,
+    describe_doubt,
     find_cutoff,
-    time_to_tid,
     update_periods,
 )
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
@@ -67,24 +66,19 @@ class MockNode:
                 self.times.append(self.real)
             self.check()
 
-    def list_refused(self, hours: float = inf) -> list[float]:
-        """Check every time, in the database and in its backup. Return the refused times, in hours."""
-        refused = set()
+    def list_doubtful(self, hours: float = inf) -> list[float]:
+        """Check every time, in the database and in its backup. Return the times in doubt, in hours."""
+        doubtful = set()
         times = range(int(START) + INTERVAL * 3 // 2, int(min(self.real, START + hours * HOUR)), INTERVAL)
         for periods, asked in product((decode_periods(list_periods(self.state)), self.backup), times):
-            try:
-                tid = time_to_tid(
-                    timestamp_tid(asked),
-                    self.state.last_tid,
-                    periods,
-                    self.real + self.error,
-                    find_next=lambda tid: self.tids[bisect_right(self.tids, tid)],
-                )
-            except AmbiguousTime:
-                refused.add((asked - START) / HOUR)
+            tid, now = timestamp_tid(asked), self.real + self.error
+            if describe_doubt(
+                tid, self.state.last_tid, periods, now, lambda tid: self.tids[bisect_right(self.tids, tid)]
+            ):
+                doubtful.add((asked - START) / HOUR)
             else:
                 assert bisect_right(self.tids, tid) == bisect_right(self.times, asked), (asked - START) / HOUR
-        return sorted(refused)
+        return sorted(doubtful)
 
 
 @pytest.mark.parametrize("has_pause", [False, True])
@@ -98,13 +92,13 @@ def test_a_clock_that_steps_and_returns_spoils_only_that_time(error: int, hours:
     node.run(3 * has_pause, commits=False)
     node.run(has_pause)
     # Until the clock returns, the step may have been a correction, so later times count by the new clock.
-    node.list_refused(hours=5 + max(0, error / HOUR))
+    node.list_doubtful(hours=5 + max(0, error / HOUR))
     node.set_error(0)
-    assert node.list_refused()[0] > 5
+    assert node.list_doubtful()[0] > 5
     node.run(5)
-    refused = node.list_refused()
-    assert refused[0] > 5
-    assert refused[-1] < 5 + hours + 4 * has_pause + max(0, error / HOUR) + 0.2
+    doubtful = node.list_doubtful()
+    assert doubtful[0] > 5
+    assert doubtful[-1] < 5 + hours + 4 * has_pause + max(0, error / HOUR) + 0.2
 
 
 @pytest.mark.parametrize(("at_fault", "at_correction"), product([False, True], repeat=2))
@@ -116,7 +110,7 @@ def test_a_clock_may_change_during_a_restart(error: int, hours: int, at_fault: b
     node.run(hours)
     node.set_error(0, restarts=at_correction)
     node.run(5)
-    assert node.list_refused()[0] > (
+    assert node.list_doubtful()[0] > (
         5 if error > 0 and (at_fault or not at_correction) else 0 if at_correction else 2
     )
 
@@ -132,7 +126,7 @@ def test_a_pause_is_not_taken_for_a_jump_that_a_restart_has_hidden(after_pause: 
     node.set_error(2 * HOUR, restarts=after_pause)
     node.set_error(0, restarts=at_correction)
     node.run(5)
-    assert 5 < node.list_refused()[0] < 6
+    assert 5 < node.list_doubtful()[0] < 6
 
 
 @pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR])
@@ -143,7 +137,7 @@ def test_a_clock_that_has_always_been_wrong_is_corrected(error: int, idle_hours:
     node.run(idle_hours, commits=False)
     node.set_error(0)
     node.run(5)
-    assert node.list_refused()[-1] < 16
+    assert node.list_doubtful()[-1] < 16
 
 
 @pytest.mark.parametrize("error", [2 * HOUR, -2 * HOUR, 400 * 24 * HOUR, -START])
@@ -154,7 +148,7 @@ def test_a_wrong_clock_that_dates_no_commit_spoils_nothing(error: float) -> None
     node.run(1, commits=False)
     node.set_error(0)
     node.run(5)
-    assert node.list_refused() == []
+    assert node.list_doubtful() == []
 
 
 @pytest.mark.parametrize("error", [-2 * HOUR, -START])
@@ -165,9 +159,9 @@ def test_a_clock_that_is_set_shortly_after_a_start_leaves_earlier_days_usable(er
     node.run(1)
     node.set_error(0)
     node.run(2)
-    refused = node.list_refused()
-    assert refused[-1] < 11.2
-    assert refused[0] > 8
+    doubtful = node.list_doubtful()
+    assert doubtful[-1] < 11.2
+    assert doubtful[0] > 8
 
 
 def test_a_leader_that_is_overruled_before_its_first_commit_spoils_nothing() -> None:
@@ -177,7 +171,7 @@ def test_a_leader_that_is_overruled_before_its_first_commit_spoils_nothing() -> 
     node.report = ClockReport(is_confirmed=True)
     node.set_error(0)
     node.run(5)
-    assert node.list_refused() == []
+    assert node.list_doubtful() == []
 
 
 def test_a_leader_that_drifts_until_it_is_overruled_leaves_earlier_times_usable() -> None:
@@ -199,12 +193,12 @@ def test_a_clock_that_is_wrong_several_times(seed: int) -> None:
             node.set_error(error * HOUR)
             for _ in range(2):
                 node.run(rng.choice([0, 1, 4]), commits=rng.random() < 0.7)
-        node.list_refused()
+        node.list_doubtful()
 
 
 def check_times_and_cutoffs(node: MockNode) -> None:
     """Check that no restore selects a wrong transaction, and that no pack deletes a later one."""
-    node.list_refused()
+    node.list_doubtful()
     for periods in decode_periods(list_periods(node.state)), node.backup:
         for asked in range(int(START) + INTERVAL * 3 // 2, int(node.real), INTERVAL):
             cutoff = find_cutoff(timestamp_tid(asked), periods, 0.0)
@@ -241,14 +235,14 @@ def test_the_steps_of_one_correction_add_up(errors: tuple[int, ...], commits: bo
 
 
 @pytest.mark.parametrize("steps", [8, 12])
-def test_a_refusal_counts_every_step_of_a_long_correction(steps: int) -> None:
+def test_a_doubt_counts_every_step_of_a_long_correction(steps: int) -> None:
     node = MockNode(-steps * HOUR)
     node.run(1)
     for remaining in reversed(range(steps)):
         node.run(20 if remaining == steps - 1 else 0, commits=False)
         node.set_error(-remaining * HOUR)
         node.run(1 / 6)
-    node.list_refused()
+    node.list_doubtful()
 
 
 def run_nested_steps(seed: int, depth: int, *, restarts: bool = False) -> None:
@@ -281,7 +275,7 @@ def test_a_clock_that_was_set_back_stays_in_doubt_after_a_restart(
         for error in errors:
             node.set_error(error * HOUR)
             node.run(10)
-    node.list_refused()
+    node.list_doubtful()
 
 
 @pytest.mark.parametrize("seed", [1, 4, 8, 20, 29, 55])

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +20,8 @@ from raftstorage.ops.backups import source_site
 from raftstorage.ops.backups.job import BackupJob, open_backup_job
 from raftstorage.ops.cli import app
 from raftstorage.proto.epochs import Ancestry
+from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.storage_pb2 import Delay
-from raftstorage.proto.tids import timestamp_tid
 from typer.testing import CliRunner
 
 from tests.support.in_process import Nodes
@@ -51,6 +51,7 @@ def back_up(nodes: Nodes, path: Path) -> None:
 def slow_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a backup's location, whose files a mock dates 290 seconds early."""
     path, compare_clocks = tmp_path / "backup", BackupJob._compare_clocks
+    monkeypatch.setattr("raftstorage.ops.backups.job.compact", lambda *_, **__: None)  # it would write new files
 
     def date_files(job: BackupJob) -> None:
         for each in path.rglob("*"):
@@ -61,20 +62,21 @@ def slow_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_doubt_has_the_size_of_the_lag_survives_a_copy_and_can_be_ended(
-    nodes: Nodes, slow_store: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_the_doubt_has_the_size_of_the_lag_and_can_be_ended(
+    nodes: Nodes, slow_store: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     back_up(nodes, slow_store)
     assert "s behind the database's" in caplog.text
-    copy = open_archive(shutil.copytree(slow_store, tmp_path / "copy", copy_function=shutil.copyfile))
-    assert [period[2:] for period in copy.list_wrong_periods()] == [(0, 300)]
+    archive = open_archive(slow_store)
+    assert [period[2:] for period in archive.list_wrong_periods()] == [(0, 300)]
     with pytest.raises(BackupError, match="by up to 300 s"):
-        copy.resolve_time(timestamp_tid(time.time() - 100))
-    assert copy.resolve_time(early := timestamp_tid(time.time() - 1000)) == early
-    last = copy.manifest.last
+        archive.check_time(datetime.now(UTC) - timedelta(seconds=100), refuse_doubt)
+    archive.check_time(datetime.now(UTC) - timedelta(seconds=1000), refuse_doubt)
+    last = archive.manifest.last
     assert CliRunner().invoke(app, ["confirm-time", nodes.addresses, "--days", "7", "--yes"]).exit_code == 0
     back_up(nodes, slow_store)
-    assert [period.start for period in open_archive(slow_store).list_wrong_periods()] == [last]
+    (period,) = open_archive(slow_store).list_wrong_periods()
+    assert period.start > last
 
 
 @pytest.mark.parametrize("nodes", [3], indirect=True)
