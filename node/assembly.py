@@ -1,60 +1,280 @@
-"""Wires together the components that standalone nodes and embedded nodes have in common.
+"""Wires a node's components together. Standalone, embedded and simulated nodes differ only in what they inject.
 
 The driver notifies its listeners of role changes, applied entries and membership changes in the order in which the
 listeners were added. The order matters:
 
-1. `MembershipManager` and `LeaderMaintenance`, because the other listeners query them.
-2. The storage service of each database, which fails pending commits and votes when the node loses leadership.
-3. Packing, which the storage service registers after itself.
-4. Listeners added later: the health service, and last the application's callbacks. These are notified of
+1. Listeners that the caller adds before `NodeComponents.add_storage`, such as the check of the feature level.
+2. `MembershipManager` and `LeaderMaintenance`, because the other listeners query them.
+3. The storage service of each database, which fails pending commits and votes when the node loses leadership.
+4. Packing, which the storage service registers after itself.
+5. Listeners added later: the health service, and last the application's callbacks. These are notified of
    leadership only when the node is ready.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
 
-from raftstorage.node.datadir.disk_space import DiskWatcher
+from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceLevel
+from raftstorage.node.datadir.identity import NodeIdentity, new_instance
+from raftstorage.node.datadir.startup import DurableState
+from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.membership.members import LeaderMaintenance, MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
-from raftstorage.node.replica.db_compaction import InThread, reclaim_forever
+from raftstorage.node.peers.snapshots import receiver_name
+from raftstorage.node.raft.types import Config, Message, SnapshotBase
+from raftstorage.node.replica.db_compaction import reclaim_forever
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.replica.log_compaction import LogCompactor
+from raftstorage.node.replica.log_compaction import CHECK_INTERVAL_SECONDS, LogCompactor
+from raftstorage.node.replica.log_writer import Fatal, LogWriter, WriterFactory
+from raftstorage.node.replica.retention import max_retained_bytes
+from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
+from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
+from raftstorage.node.replica.state import Observer, Transport
+from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.snapshots.receiver import SnapshotFetcher
+from raftstorage.node.snapshots.sender import SnapshotStore
+from raftstorage.node.snapshots.types import SnapshotSource
 
 Service = TypeVar("Service")
 
 
-class NodeComponents(Generic[Service]):
-    """The membership manager, leader maintenance and storage service of one node.
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """A node's limits and intervals. See `LogCompactor` for the log, and `SpaceGauge` for the reserve."""
 
-    `create_service` builds the storage service: a router to all databases, or in an embedded node the service of
-    the default database. `in_thread` runs slow, blocking work off the event loop.
+    raft: Config
+    tick_seconds: float
+    limits: SessionLimits
+    log_keep_bytes: int
+    log_keep_seconds: float
+    max_replay_entries: int | None = None
+    compaction_interval_seconds: float = CHECK_INTERVAL_SECONDS
+    disk_reserve_bytes: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Environment:
+    """A node's access to the process, the disk, threads, time and randomness. See `Driver` for most fields."""
+
+    metrics: NodeMetrics
+    fatal: Fatal
+    measure_disk: Callable[[], DiskUsage]
+    observer: Observer | None
+    writer: WriterFactory = LogWriter
+    in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = asyncio.to_thread
+    rng: random.Random | None = None
+    apply_clock: Callable[[], float] = time.perf_counter
+    new_timeline_id: Callable[[], str] = new_instance
+
+
+class Peers(Protocol):
+    """What a node knows about the other nodes."""
+
+    @property
+    def disk_full_peers(self) -> Collection[int]:
+        """A live collection of the peers for which `has_space` is False."""
+
+    def is_connected(self, peer: int, /) -> bool: ...
+
+    def has_space(self, peer: int, /) -> bool | None:
+        """Return the peer's latest report, or None if the peer is disconnected or has sent none."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Replication:
+    """What a node needs to work with other nodes. An embedded node has none of it.
+
+    Attributes:
+        directory: The data directory, in which snapshots are installed.
+        create_snapshot_store: Takes the arguments of `SnapshotStore` that depend on the driver.
+        retention_seconds: How long the log is retained for a silent follower.
+        is_job_running: See `SlowLeaderWatcher`.
+
+    See `Driver` and `SnapshotInstaller` for the other fields.
     """
+
+    peers: Peers
+    transport: Transport
+    directory: Path
+    create_snapshot_store: Callable[..., SnapshotStore]
+    fetcher: SnapshotFetcher
+    snapshot_source: Callable[[int, str], SnapshotSource]
+    open_store: Callable[[Path], KeyValueStore]
+    activate_snapshot: Callable[[SnapshotBase], None]
+    retention_seconds: float
+    is_job_running: Callable[[], bool] = lambda: False
+    clock: Callable[[], float] = time.monotonic
+
+
+class _NoPeers:
+    """The `Peers` and the `Transport` of an embedded node."""
+
+    disk_full_peers = ()
+
+    def is_connected(self, peer: int) -> bool:
+        return False
+
+    def has_space(self, peer: int) -> None: ...
+    def send(self, message: Message) -> None: ...
+    async def start(self) -> None: ...
+    async def stop(self) -> None: ...
+
+
+class NodeComponents:
+    """The driver of one node, and the components around it.
+
+    Call `add_storage`, start `driver` and `snapshots`, and then run `background_tasks`.
+    """
+
+    #: Only a node with `Replication` has these two.
+    snapshots: SnapshotStore
+    installer: SnapshotInstaller
+    #: `add_storage` sets these two.
+    members: MembershipManager
+    leadership: LeaderMaintenance
 
     def __init__(
         self,
-        driver: Driver,
-        metrics: NodeMetrics,
-        disk: DiskWatcher,
-        compactor: LogCompactor,
-        create_service: Callable[[], Service],
-        in_thread: InThread = asyncio.to_thread,
+        identity: NodeIdentity,
+        durable: DurableState,
+        settings: Settings,
+        environment: Environment,
+        replication: Replication | None = None,
     ) -> None:
-        self.members = MembershipManager(driver)
-        self.leadership = LeaderMaintenance(driver, self.members, metrics)
-        self.storage = create_service()
-        self._driver = driver
-        self._disk = disk
-        self._compactor = compactor
-        self._in_thread = in_thread
+        self._identity = identity
+        self._durable = durable
+        self._settings = settings
+        self._environment = environment
+        self._replication = replication
+        self._peers = _NoPeers() if replication is None else replication.peers
+        self.driver = Driver(
+            settings.raft,
+            durable.wal,
+            durable.databases,
+            _NoPeers() if replication is None else replication.transport,
+            membership=durable.membership,
+            activate_snapshot=None if replication is None else replication.activate_snapshot,
+            tick_seconds=settings.tick_seconds,
+            fatal=environment.fatal,
+            rng=environment.rng,
+            observer=environment.observer,
+            writer=environment.writer,
+            in_thread=environment.in_thread,
+            clock=environment.apply_clock,
+        )
+        self.disk = self._create_disk_watcher()
+        self._compactor = self._create_compactor()
+        if replication is not None:
+            self._add_snapshots(replication)
+
+    def _create_disk_watcher(self) -> DiskWatcher:
+        driver, peers = self.driver, self._peers
+        fetcher = None if self._replication is None else self._replication.fetcher
+        return DiskWatcher(
+            self._environment.measure_disk,
+            self._settings.disk_reserve_bytes,
+            lambda: driver.transfer_candidates(peers.is_connected),
+            driver.transfer_leader,
+            peers.has_space,
+            self._environment.in_thread,
+            unwritten=lambda: driver.databases.unflushed_bytes() + 2 * driver.backlog.bytes,
+            voter_sets=driver.quorum_voter_sets,
+            node_id=driver.node_id,
+            full=peers.disk_full_peers,
+            written=lambda: driver.pending_io.bytes_written + (0 if fetcher is None else fetcher.received),
+        )
+
+    def _create_compactor(self) -> LogCompactor:
+        driver, disk, settings, wal = self.driver, self.disk, self._settings, self._durable.wal
+        return LogCompactor(
+            driver,
+            wal,
+            keep_bytes=settings.log_keep_bytes,
+            keep_seconds=settings.log_keep_seconds,
+            needed_index=self.find_needed_index,
+            max_retained_bytes=lambda: max_retained_bytes(
+                settings.log_keep_bytes,
+                driver.databases.approximate_size()[0],
+                wal.bytes_on_disk(),
+                disk.gauge.space,
+                disk.gauge.reserve,
+            ),
+            is_disk_low=lambda: disk.level is not SpaceLevel.AMPLE,
+            max_replay_entries=settings.max_replay_entries,
+            interval_seconds=settings.compaction_interval_seconds,
+        )
+
+    def _add_snapshots(self, replication: Replication) -> None:
+        driver, metrics = self.driver, self._environment.metrics
+        self.snapshots = replication.create_snapshot_store(
+            checkpoint=partial(checkpoint, driver, self._durable.membership),
+            floor=lambda: driver.first_index - 1,
+            applied=lambda: driver.applied_index,
+            observer=metrics,
+        )
+        self.installer = SnapshotInstaller(
+            driver,
+            replication.directory,
+            self._durable.wal,
+            replication.fetcher,
+            replication.snapshot_source,
+            metrics,
+            replication.open_store,
+            replication.clock,
+        )
+
+    def find_needed_index(self) -> int | None:
+        """Return the log index after which entries must be retained for other nodes, or None if no node needs any.
+
+        Entries are needed by nodes that are receiving a snapshot or catching up from the log.
+        """
+        if self._replication is None:
+            return None
+        store = self.snapshots
+        peers = self.driver.needed_index(
+            self._replication.retention_seconds, lambda node: store.last_sent_index(receiver_name(node))
+        )
+        return min((index for index in (store.needed_index, peers) if index is not None), default=None)
+
+    def add_storage(self, create_storage: Callable[..., Service], *, is_copy: bool) -> Service:
+        """Register the listeners that depend on the node's role, and return the storage service.
+
+        Args:
+            create_storage: Builds a router to all databases, or an embedded node's only service. It gets the
+                driver, and as keywords the arguments of `StorageService` that depend on the other components.
+            is_copy: The node has started from a copy of a data directory.
+        """
+        driver, peers, environment = self.driver, self._peers, self._environment
+        self.members = MembershipManager(driver, environment.new_timeline_id)
+        self.members.restored = is_copy
+        self.leadership = LeaderMaintenance(driver, self.members, environment.metrics)
+        storage = create_storage(
+            driver,
+            identity=self._identity,
+            limits=self._settings.limits,
+            metrics=environment.metrics,
+            room=self.disk.level_for_writes,
+            scarce=self.disk.is_low_on_space,
+            full_peers=peers.disk_full_peers,
+            level=lambda: driver.membership.level,
+        )
+        if self._replication is not None:
+            SlowLeaderWatcher(driver, lambda node: bool(peers.has_space(node)), self._replication.is_job_running)
+        return storage
 
     def background_tasks(self) -> tuple[Coroutine[Any, Any, None], ...]:
         """Return the coroutines that run alongside the driver until the node stops."""
         return (
             self.leadership.run(),
             self._compactor.run(),
-            self._disk.run(),
-            reclaim_forever(self._driver, self._in_thread),
+            self.disk.run(),
+            reclaim_forever(self.driver, self._environment.in_thread),
         )

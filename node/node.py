@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftstorage.node.assembly import NodeComponents
+from raftstorage.node.assembly import Environment, NodeComponents, Replication, Settings
 from raftstorage.node.datadir.clone_detection import is_copy, record_start, record_stop
 from raftstorage.node.datadir.disk_space import (
     DiskWatcher,
@@ -20,7 +20,7 @@ from raftstorage.node.datadir.disk_space import (
     measure_and_ensure_ballast,
 )
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
-from raftstorage.node.datadir.startup import open_durable_state, skip_terms
+from raftstorage.node.datadir.startup import DurableState, open_durable_state, skip_terms
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
 from raftstorage.node.engine.store.rocksdb import RocksStore
@@ -38,18 +38,16 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
-from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService, receiver_name
+from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService
 from raftstorage.node.peers.stream import PeerStatus
 from raftstorage.node.peers.transport import PeerTransport
 from raftstorage.node.process.runtime import abort_process, start_background_task
 from raftstorage.node.raft.membership import Member, Membership
 from raftstorage.node.raft.types import Config, LogDiverged, Message, NotLeader, Role, RoleChange
 from raftstorage.node.replica.driver import Driver, LeadershipLost
-from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.log_writer import LogWriter
-from raftstorage.node.replica.retention import max_retained_bytes, retention_seconds
-from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
-from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint, snapshot_activator
+from raftstorage.node.replica.retention import retention_seconds
+from raftstorage.node.replica.snapshots import snapshot_activator
 from raftstorage.node.rpc.server import PortInUse, ServerCall
 from raftstorage.node.rpc.tls import SECURITY, Security
 from raftstorage.node.service.admin.cluster_monitor import REQUEST as WATCHED
@@ -171,152 +169,30 @@ class Node:
         close.push(self._record_clean_stop)
         self.identity = identity = await resolve_identity(directory, options, self.versions)
         durable = close.enter_context(open_durable_state(directory, identity, cache_bytes=options.cache_bytes))
-        self._initial_membership = durable.membership
         restored = is_copy(directory.path, directory.inode)
         if restored:
             skip_terms(durable.wal)
         record_ip_hint(options.advertised, options.advertise_ip)
-        self._clock = clock = ClusterClock(identity.node_id, lambda: self.driver.membership.voters)
-        self._peers = peers = PeerTransport(
-            identity,
-            self.metrics,
-            self._receive,
-            versions=self.versions,
-            instance=identity.instance,
-            address=options.advertised if not options.advertised.endswith(":0") else "",
-            known_instance=self._known_instance,
-            membership=lambda: self.driver.committed_membership,
-            on_handshake=self._on_peer_handshake,
-            local_status=self._local_status,
-            clock=clock,
-            on_accepted=self._on_peer_accepted,
-            on_refused=self._on_refused_by_peer,
-        )
-        found = get_tracer()
-        tracing = self._tracing = None if found is None else Tracing(found, identity.node_id)
-        self.driver = driver = Driver(
-            Config(
-                identity.node_id,
-                frozenset(),
-                election_ticks=options.election_ticks,
-                max_apply_bytes=MAX_APPLY_BYTES,
-                piggyback_commit=True,
-            ),
-            durable.wal,
-            durable.databases,
-            peers if tracing is None else TracedTransport(peers, tracing),
-            membership=durable.membership,
-            activate_snapshot=snapshot_activator(directory.path, durable.wal),
-            tick_seconds=options.tick_ms / 1000,
-            fatal=self._fail,
-            observer=self.metrics if tracing is None else TracedObserver(self.metrics, tracing),
-            writer=LogWriter if tracing is None else partial(TracedLogWriter, tracing),
-        )
-        if tracing is not None:
-            tracing.register_callbacks(driver)
+        self._clock = ClusterClock(identity.node_id, lambda: self.driver.membership.voters)
+        self._peers = peers = self._create_transport()
+        self._tracing = None if (tracer := get_tracer()) is None else Tracing(tracer, identity.node_id)
+        self._fetcher = SnapshotFetcher(directory.path, observer=self.metrics)
+        parts = self._assemble(durable)
+        self.driver = driver = parts.driver
+        self.disk, self._installer = parts.disk, parts.installer
+        close.push_async_callback(parts.snapshots.stop)
+        peers.serve_snapshot = SnapshotService(parts.snapshots, self._on_snapshot_corrupt).serve
         self._check_feature_level(driver.membership.level)
         check_member_list(options, identity, driver.membership.addresses)
         driver.on_membership.append(self._on_membership_change)
-        self.metrics.watch_driver(driver, identity, self._is_peer_reachable)
+        self._watch_components()
         peers.update(driver.membership.addresses)
         driver.on_membership.append(lambda membership: peers.update(membership.addresses))
-        self._serve_snapshots(directory, close)
-        self._fetcher = SnapshotFetcher(directory.path, observer=self.metrics)
-        open_store = partial(RocksStore, cache_bytes=options.cache_bytes)
-        self._installer = installer = SnapshotInstaller(
-            driver, directory.path, durable.wal, self._fetcher, self._snapshot_source, self.metrics, open_store
-        )
-        compactor = LogCompactor(
-            driver,
-            durable.wal,
-            keep_bytes=options.log_keep_bytes,
-            keep_seconds=options.log_keep_seconds,
-            is_disk_low=lambda: self.disk.level is not SpaceLevel.AMPLE,
-            needed_index=self._needed_index,
-            max_retained_bytes=lambda: max_retained_bytes(
-                options.log_keep_bytes,
-                driver.databases.approximate_size()[0],
-                durable.wal.bytes_on_disk(),
-                self.disk.gauge.space,
-                self.disk.gauge.reserve,
-            ),
-        )
-        limits = SessionLimits(
-            max_record_bytes=options.max_record_bytes,
-            max_transaction_bytes=options.max_transaction_bytes,
-            max_blob_bytes=options.max_blob_bytes,
-            lease_ms=options.lease_ms,
-            max_reservation_ms=options.max_reservation_ms,
-            blob_store=absolute_location(options.blob_store),
-            follows=bool(self._upkeep.follow),
-            await_restore=options.await_restore,
-            without_backup=options.without_backup,
-            has_backup_job=BACKUP in options.separate_job,
-        )
-        disk = self.disk = DiskWatcher(
-            partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk),
-            options.disk_reserve_bytes,
-            lambda: driver.transfer_candidates(peers.is_connected),
-            driver.transfer_leader,
-            self._peer_has_space,
-            unwritten=lambda: durable.databases.unflushed_bytes() + 2 * driver.backlog.bytes,
-            voter_sets=driver.quorum_voter_sets,
-            node_id=identity.node_id,
-            full=peers.disk_full_peers,
-            written=lambda: driver.pending_io.bytes_written + self._fetcher.received,
-        )
-        self.metrics.watch_disk(disk)
-        self.metrics.clock_correction.set_function(lambda: clock.report().correction)
-        self.metrics.clock_confirmed.set_function(lambda: clock.report().is_confirmed)
-        self.metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
-        if self._security.files is not None and self._security.files.certificate is not None:
-            self.metrics.watch_certificate(self._security.files)
-            self.metrics.registry.register(ClientCertificateCollector(self._security.list_client_certificates))
-        await disk.poll()
-        serve = partial(
-            StorageService,
-            identity=identity,
-            limits=limits,
-            metrics=self.metrics,
-            clock=clock.now,
-            clock_report=clock.report,
-            room=disk.level_for_writes,
-            versions=self.versions,
-            level=lambda: driver.membership.level,
-            directory=directory.path,
-            share=ReadShare(options.zone, options.read_weight, options.relay),
-            origin=ServerCall.peer,
-            pack_wait_seconds=options.pack_wait_seconds,
-            scarce=disk.is_low_on_space,
-            full_peers=peers.disk_full_peers,
-            tracing=tracing,
-        )
-        parts = NodeComponents(driver, self.metrics, disk, compactor, partial(StorageRouter, driver, serve))
-        self._members, self._leadership, self._storage = parts.members, parts.leadership, parts.storage
-        tier = self._tier_reader = self._storage.default.shared.tier_reader
-        self.metrics.registry.register(TierCollector(partial(tier_status, driver.databases, tier), tier))
-        self._recorder = ActivityRecorder(
-            driver, self.metrics, self._is_peer_reachable, lambda: disk.level, self._storage.default.pack_state
-        )
-        self._jobs = JobMonitor(options, driver.databases, clock.now, lambda: driver.leader == identity.node_id)
-        self.metrics.watch_jobs(self._jobs.is_failing)
-        admin = AdminService(driver, identity, self._members, self.versions, self._status_sources())
-        self._watcher = ClusterMonitor(
-            identity.node_id,
-            lambda: admin.Status(WATCHED, None),
-            lambda: driver.membership.addresses,
-            show_details=self._security.files is None,
-        )
-        close.push_async_callback(self._watcher.stop)
-        self._server = GrpcServer(driver, peers, self._storage, admin, self._security, relay=options.relay)
-        close.push_async_callback(self._server.stop, GRACE_SECONDS)
-        driver.on_role.append(self._on_role_change)
-        driver.on_ready.append(self._on_ready)
-        self._bind()
-        close.callback(self.metrics.close)
+        await self.disk.poll()
+        self._storage = parts.add_storage(self._create_storage, is_copy=restored)
+        self._members, self._leadership = parts.members, parts.leadership
+        self._create_server(close)
         self._supervisor = self._create_supervisor()
-        SlowLeaderWatcher(driver, lambda node: bool(self._peer_has_space(node)), self._supervisor.is_job_heavy)
-        self._members.restored = restored
         peers.handshaker.is_new_copy = self._members.is_new_copy
         self._members.founder_instances = (
             directory.metadata.founder_instances if directory.metadata is not None else {}
@@ -328,20 +204,152 @@ class Node:
         await driver.start()
         close.push_async_callback(driver.stop)
         close.push_async_callback(self._fetcher.close)
-        close.push_async_callback(installer.stop)
+        close.push_async_callback(parts.installer.stop)
         close.push_async_callback(self._storage.close)
         self._keep_warm_lists(close)
-        await self._snapshots.start()
+        await parts.snapshots.start()
         await self._server.start()
         self._record_own_info()
         seek = discover_leader(options, identity, driver, self._members, partial(peers.update, dial_now=True))
         promotion = LearnerPromotion(driver, directory)
         ready = self._server.become_ready(promotion.voting)
-        probe = tier.probe_forever(partial(has_offloaded_blobs, driver.databases))
+        probe = self._tier_reader.probe_forever(partial(has_offloaded_blobs, driver.databases))
         for work in (*parts.background_tasks(), self._recorder.run(), promotion.run(), ready, seek, probe):
             self._start_background_task(work, close)
         self._start_background_task(self._supervisor.run(), close)
         self._start_background_task(self._jobs.run(), close)
+
+    def _create_transport(self) -> PeerTransport:
+        identity, options = self.identity, self.options
+        return PeerTransport(
+            identity,
+            self.metrics,
+            self._receive,
+            versions=self.versions,
+            instance=identity.instance,
+            address=options.advertised if not options.advertised.endswith(":0") else "",
+            known_instance=self._known_instance,
+            membership=lambda: self.driver.committed_membership,
+            on_handshake=self._on_peer_handshake,
+            local_status=self._local_status,
+            clock=self._clock,
+            on_accepted=self._on_peer_accepted,
+            on_refused=self._on_refused_by_peer,
+        )
+
+    def _assemble(self, durable: DurableState) -> NodeComponents:
+        options, directory, metrics, tracing = self.options, self._directory, self.metrics, self._tracing
+        settings = Settings(
+            raft=Config(
+                self.identity.node_id,
+                frozenset(),
+                election_ticks=options.election_ticks,
+                max_apply_bytes=MAX_APPLY_BYTES,
+                piggyback_commit=True,
+            ),
+            tick_seconds=options.tick_ms / 1000,
+            limits=self._read_limits(),
+            log_keep_bytes=options.log_keep_bytes,
+            log_keep_seconds=options.log_keep_seconds,
+            disk_reserve_bytes=options.disk_reserve_bytes,
+        )
+        environment = Environment(
+            metrics=metrics,
+            fatal=self._fail,
+            measure_disk=partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk),
+            observer=metrics if tracing is None else TracedObserver(metrics, tracing),
+            writer=LogWriter if tracing is None else partial(TracedLogWriter, tracing),
+        )
+        serving = ServeOptions(bytes_per_second=options.snapshot_bytes_per_second)
+        replication = Replication(
+            peers=self._peers,
+            transport=self._peers if tracing is None else TracedTransport(self._peers, tracing),
+            directory=directory.path,
+            create_snapshot_store=partial(SnapshotStore, directory.snapshots, options=serving),
+            fetcher=self._fetcher,
+            snapshot_source=self._snapshot_source,
+            open_store=partial(RocksStore, cache_bytes=options.cache_bytes),
+            activate_snapshot=snapshot_activator(directory.path, durable.wal),
+            retention_seconds=retention_seconds(options.log_keep_bytes),
+            is_job_running=lambda: self._supervisor.is_job_heavy(),  # the supervisor is created later
+        )
+        return NodeComponents(self.identity, durable, settings, environment, replication)
+
+    def _read_limits(self) -> SessionLimits:
+        options = self.options
+        return SessionLimits(
+            max_record_bytes=options.max_record_bytes,
+            max_transaction_bytes=options.max_transaction_bytes,
+            max_blob_bytes=options.max_blob_bytes,
+            lease_ms=options.lease_ms,
+            max_reservation_ms=options.max_reservation_ms,
+            blob_store=absolute_location(options.blob_store),
+            follows=bool(self._upkeep.follow),
+            await_restore=options.await_restore,
+            without_backup=options.without_backup,
+            has_backup_job=BACKUP in options.separate_job,
+        )
+
+    def _watch_components(self) -> None:
+        """Connect the tracer and the metrics to the driver, the disk, the clock and the certificates."""
+        metrics, clock, files = self.metrics, self._clock, self._security.files
+        if self._tracing is not None:
+            self._tracing.register_callbacks(self.driver)
+        metrics.watch_driver(self.driver, self.identity, self._is_peer_reachable)
+        metrics.watch_disk(self.disk)
+        metrics.clock_correction.set_function(lambda: clock.report().correction)
+        metrics.clock_confirmed.set_function(lambda: clock.report().is_confirmed)
+        metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
+        if files is not None and files.certificate is not None:
+            metrics.watch_certificate(files)
+            metrics.registry.register(ClientCertificateCollector(self._security.list_client_certificates))
+
+    def _create_storage(self, driver: Driver, **arguments: Any) -> StorageRouter:
+        options = self.options
+        return StorageRouter(
+            driver,
+            StorageService,
+            clock=self._clock.now,
+            clock_report=self._clock.report,
+            versions=self.versions,
+            directory=self._directory.path,
+            share=ReadShare(options.zone, options.read_weight, options.relay),
+            origin=ServerCall.peer,
+            pack_wait_seconds=options.pack_wait_seconds,
+            tracing=self._tracing,
+            **arguments,
+        )
+
+    def _create_server(self, close: AsyncExitStack) -> None:
+        """Create the Admin service and its sources, and bind the gRPC server and the metrics endpoint."""
+        options, identity, driver = self.options, self.identity, self.driver
+        tier = self._tier_reader = self._storage.default.shared.tier_reader
+        self.metrics.registry.register(TierCollector(partial(tier_status, driver.databases, tier), tier))
+        self._recorder = ActivityRecorder(
+            driver,
+            self.metrics,
+            self._is_peer_reachable,
+            lambda: self.disk.level,
+            self._storage.default.pack_state,
+        )
+        self._jobs = JobMonitor(
+            options, driver.databases, self._clock.now, lambda: driver.leader == identity.node_id
+        )
+        self.metrics.watch_jobs(self._jobs.is_failing)
+        admin = AdminService(driver, identity, self._members, self.versions, self._status_sources())
+        self._watcher = ClusterMonitor(
+            identity.node_id,
+            lambda: admin.Status(WATCHED, None),
+            lambda: driver.membership.addresses,
+            show_details=self._security.files is None,
+        )
+        close.push_async_callback(self._watcher.stop)
+        self._server = GrpcServer(driver, self._peers, self._storage, admin, self._security, relay=options.relay)
+        close.push_async_callback(self._server.stop, GRACE_SECONDS)
+        driver.on_role.append(self._on_role_change)
+        driver.on_ready.append(self._on_ready)
+        self._bind()
+        close.callback(self.metrics.close)
 
     @property
     def _dialable_address(self) -> str:
@@ -424,30 +432,6 @@ class Node:
         close.push_async_callback(files.save)
         self._start_background_task(files.run(), close)
 
-    def _serve_snapshots(self, directory: NodeDirectory, close: AsyncExitStack) -> None:
-        driver, peers = self.driver, self._peers
-        self._snapshots = SnapshotStore(
-            directory.snapshots,
-            partial(checkpoint, driver, self._initial_membership),
-            floor=lambda: driver.first_index - 1,
-            applied=lambda: driver.applied_index,
-            options=ServeOptions(bytes_per_second=self.options.snapshot_bytes_per_second),
-            observer=self.metrics,
-        )
-        close.push_async_callback(self._snapshots.stop)
-        peers.serve_snapshot = SnapshotService(self._snapshots, self._on_snapshot_corrupt).serve
-
-    def _needed_index(self) -> int | None:
-        """Return the log index after which entries must be retained for other nodes, or None if no node needs any.
-
-        Entries are needed by nodes that are receiving a snapshot or catching up from the log.
-        """
-        store, keep = self._snapshots, self.options.log_keep_bytes
-        peers = self.driver.needed_index(
-            retention_seconds(keep), lambda node: store.last_sent_index(receiver_name(node))
-        )
-        return min((index for index in (store.needed_index, peers) if index is not None), default=None)
-
     def _snapshot_source(self, node_id: int, address: str) -> GrpcSnapshotSource:
         if (peer := self._peers.peer_info(node_id)) is not None and peer.address:
             # Prefer the address from the peer's handshake. This node's membership is out of date, and is empty if
@@ -500,10 +484,6 @@ class Node:
             self._members.record_new_copy(peer.node_id)
         if peer.ip_hints:
             self._storage.broadcast_leader()  # the message carries the IP hints to the clients
-
-    def _peer_has_space(self, node_id: int) -> bool | None:
-        note = self._peers.peer_status(node_id)
-        return None if note is None else not note.disk_full
 
     def _is_peer_reachable(self, node_id: int) -> bool:
         """Return whether the peer is connected and, if this node is the leader, also responding."""

@@ -28,13 +28,11 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from prometheus_client import Gauge
-from raftstorage.node.assembly import NodeComponents
+from raftstorage.node.assembly import Environment, NodeComponents, Settings
 from raftstorage.node.datadir.clone_detection import record_start, recorded_inode
 from raftstorage.node.datadir.disk_space import (
     DiskFull,
     DiskUsage,
-    DiskWatcher,
-    SpaceLevel,
     explain_disk_full,
     measure_and_ensure_ballast,
 )
@@ -63,10 +61,9 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.options import check_limits
 from raftstorage.node.process.runtime import StallMonitor, run_in_thread, start_background_task
 from raftstorage.node.raft.membership import Member
-from raftstorage.node.raft.types import Config, Message
+from raftstorage.node.raft.types import Config
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.rpc.server import PortInUse, Server
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.versions import VERSIONS
@@ -178,14 +175,6 @@ class _OpenedDirectory(NamedTuple):
     is_copy: bool
 
 
-class _NullTransport:
-    """A `driver.Transport` for a node that has no peers."""
-
-    def send(self, message: Message) -> None: ...
-    async def start(self) -> None: ...
-    async def stop(self) -> None: ...
-
-
 class EmbeddedNode:
     """An in-process node on one data directory. It must be used from a single event loop.
 
@@ -233,53 +222,21 @@ class EmbeddedNode:
         self._loop = asyncio.get_running_loop()
         try:
             directory, identity, durable, space, is_copy = await run_in_thread(lambda: self._open(create))
-            self._driver = driver = Driver(
-                Config(identity.node_id, frozenset(), max_apply_bytes=MAX_APPLY_BYTES),
-                durable.wal,
-                durable.databases,
-                _NullTransport(),
-                membership=durable.membership,
-                tick_seconds=TICK_SECONDS,
-                fatal=self._fatal,
-                observer=self.metrics,
-                writer=InlineLogWriter,
-                in_thread=run_in_thread,
-            )
+            parts = self._assemble(directory, identity, durable)
+            self._driver = driver = parts.driver
             # Check the latest membership in the log. After a crash, the one in the database may be older.
             if driver.membership.ids != {identity.node_id}:
                 raise DirectoryError(
                     f"{self.path} belongs to a cluster with other members: run it with raftstorage serve"
                 )
-            disk = DiskWatcher(
-                partial(measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk, MIN_BALLAST_BYTES),
-                reserve=0,  # use the default for the disk's size
-                voters=dict,
-                transfer_leadership=driver.transfer_leader,
-                in_thread=run_in_thread,
-                unwritten=durable.databases.unflushed_bytes,
-                full=(),
-                written=lambda: driver.pending_io.bytes_written,
-            )
+            disk = parts.disk
             disk.set_initial_usage(space)
             loads = LocalReader(durable.databases.default)
             self._files.callback(loads.close)
-            serve = partial(
-                LocalService, driver, identity, self.limits, self.metrics, disk, loads, directory=self.path
-            )
-            compactor = LogCompactor(
-                driver,
-                durable.wal,
-                keep_bytes=LOG_KEEP_BYTES,
-                keep_seconds=LOG_KEEP_SECONDS,
-                is_disk_low=lambda: disk.level is not SpaceLevel.AMPLE,
-                max_replay_entries=MAX_REPLAY_ENTRIES,
-                interval_seconds=COMPACTION_INTERVAL_SECONDS,
-            )
-            parts = NodeComponents(driver, self.metrics, disk, compactor, serve, run_in_thread)
-            self._service = parts.storage
+            serve = partial(LocalService, disk=disk, loads=loads, directory=self.path)
+            self._service = parts.add_storage(serve, is_copy=is_copy)
             self._service.exclusive = self.exclusive
             driver.on_ready.append(self._ready_or_failed.set)
-            parts.members.restored = is_copy
             parts.members.record_member_info(
                 Member(identity.node_id, instance=identity.instance, version=VERSIONS.level)
             )
@@ -302,6 +259,28 @@ class EmbeddedNode:
             if isinstance(error.__cause__, PermissionError):
                 text += permission_hint(self.path)
             raise (DirectoryInUse if isinstance(error, DirectoryLocked) else CannotOpen)(text) from error
+
+    def _assemble(self, directory: NodeDirectory, identity: NodeIdentity, durable: DurableState) -> NodeComponents:
+        settings = Settings(
+            raft=Config(identity.node_id, frozenset(), max_apply_bytes=MAX_APPLY_BYTES),
+            tick_seconds=TICK_SECONDS,
+            limits=self.limits,
+            log_keep_bytes=LOG_KEEP_BYTES,
+            log_keep_seconds=LOG_KEEP_SECONDS,
+            max_replay_entries=MAX_REPLAY_ENTRIES,
+            compaction_interval_seconds=COMPACTION_INTERVAL_SECONDS,
+        )
+        environment = Environment(
+            metrics=self.metrics,
+            fatal=self._fatal,
+            measure_disk=partial(
+                measure_and_ensure_ballast, directory, durable.wal.bytes_on_disk, MIN_BALLAST_BYTES
+            ),
+            observer=self.metrics,
+            writer=InlineLogWriter,
+            in_thread=run_in_thread,
+        )
+        return NodeComponents(identity, durable, settings, environment)
 
     def _set_active(
         self, driver: Driver, background_tasks: Callable[[], Iterable[Coroutine[Any, Any, None]]], active: bool

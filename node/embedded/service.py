@@ -16,13 +16,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
-from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.embedded.reader import LocalReader
 from raftstorage.node.embedded.socket_clients import SocketClients
 from raftstorage.node.engine.types import ApplyResult, EngineError
-from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import Driver
@@ -178,28 +177,9 @@ class LocalService(StorageService):
     _tick_seconds = TICK_SECONDS
     _is_gil_contended = staticmethod(is_gil_contended)
 
-    def __init__(
-        self,
-        driver: Driver,
-        identity: NodeIdentity,
-        limits: SessionLimits,
-        metrics: NodeMetrics,
-        disk: DiskWatcher,
-        loads: LocalReader,
-        clock: Callable[[], float] = time.time,
-        directory: Path | None = None,
-    ) -> None:
-        super().__init__(
-            DatabaseDriver(driver, 0),
-            identity,
-            limits,
-            metrics,
-            clock,
-            room=disk.level_for_writes,
-            level=lambda: driver.membership.level,
-            directory=directory,
-            scarce=disk.is_low_on_space,
-        )
+    def __init__(self, driver: Driver, disk: DiskWatcher, loads: LocalReader, **arguments: Any) -> None:
+        super().__init__(DatabaseDriver(driver, 0), **arguments)
+        limits = self.limits
         self._disk = disk.gauge
         self._measure_disk = disk.poll_inline
         self._idle = IdleDetector(self._wake)

@@ -375,6 +375,11 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         link = self._links.get(peer)
         return link is not None and not link.is_silent
 
+    def has_space(self, peer: int) -> bool | None:
+        """Return whether the peer's disk has space, or None if the peer is disconnected or has not reported it."""
+        status = self.peer_status(peer)
+        return None if status is None else not status.disk_full
+
     def peer_status(self, node_id: int) -> PeerStatus | None:
         """Return the peer's latest status, or None if the peer is disconnected or has not sent one."""
         link = self._links.get(node_id)

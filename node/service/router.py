@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -22,7 +24,7 @@ from raftstorage.proto import storage_pb2_grpc
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.channels import SESSION_KEY
 
-#: Like `StorageService`, with all arguments bound except the driver and `shared`.
+#: Like `StorageService`, with all arguments bound except the driver, `shared` and those of `StorageRouter`.
 ServiceFactory = Callable[..., StorageService]
 
 
@@ -30,16 +32,17 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
     """Keeps one `StorageService` for each database in the catalog, and routes streams to them.
 
     A stream that selects no database goes to the default database's service, whose handshake refuses it.
+    `arguments` are passed to `create_service`.
 
     Attributes:
         services: The service of each database, by its number.
         default: The service of the default database.
     """
 
-    def __init__(self, driver: Driver, create_service: ServiceFactory) -> None:
+    def __init__(self, driver: Driver, create_service: ServiceFactory, **arguments: Any) -> None:
         self._driver = driver
-        self._create_service = create_service
-        self.default = create_service(DatabaseDriver(driver, 0))
+        self._create_service = partial(create_service, **arguments)
+        self.default = self._create_service(DatabaseDriver(driver, 0))
         self.services = {0: self.default}
         self._unrouted = 0  # streams that have no service yet
         self._stopping = False

@@ -6,20 +6,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceLevel
+from raftstorage.node.assembly import Environment, NodeComponents, Replication, Settings
+from raftstorage.node.datadir.disk_space import DiskUsage, SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
-from raftstorage.node.datadir.startup import applied_membership, reconcile_log, skip_terms
+from raftstorage.node.datadir.startup import DurableState, applied_membership, reconcile_log, skip_terms
 from raftstorage.node.engine.addressing import command_prefix, database_number
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 from raftstorage.node.engine.types import ApplyResult, EngineError
-from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.peers.clock import ClockReport
-from raftstorage.node.peers.snapshots import receiver_name
+from raftstorage.node.peers.handshake import PeerInfo
+from raftstorage.node.peers.snapshots import SnapshotService
 from raftstorage.node.raft.membership import TIMELINE_FEATURE_LEVEL, Member
 from raftstorage.node.raft.types import (
     Config,
@@ -32,17 +33,14 @@ from raftstorage.node.raft.types import (
 )
 from raftstorage.node.replica.admission import AdmissionLimits
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.replica.db_compaction import reclaim_forever
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.replica.log_compaction import LogCompactor
-from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
 from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.install import InstallError
 from raftstorage.node.wal import Wal, WalError
-from raftstorage.proto import SUBSCRIPTIONS_LEVEL
+from raftstorage.proto import INTERLEAVED_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import raft_pb2 as raft_pb
 from raftstorage.proto import storage_pb2 as pb
 
@@ -55,7 +53,7 @@ from tests.simulation.log_writer import SimWriter
 from tests.simulation.model_disk import ModelDisk
 from tests.simulation.network import Network
 from tests.simulation.node_environment import Crash, ElectionTimeoutRandom, JitteryClock, Peer, SimTransport
-from tests.simulation.snapshots import POWER_CUTS, Databases, Image, Snapshots
+from tests.simulation.snapshots import DIRECTORY, POWER_CUTS, Databases, Image, SimSource, Snapshots
 from tests.simulation.store import SimDatabases, SimStore
 from tests.simulation.world import Exit, SimLoop, Violation, World
 
@@ -81,7 +79,6 @@ FRAGMENT = pb.Command(fragment=pb.FragmentCommand()).SerializeToString()[:1]
 MESSAGE_ENTRIES = (1, 3, 16, 16)
 #: How long packs wait for a subscriber that makes no progress.
 PACK_WAIT_SECONDS = 3.0
-RECLAIM_SECONDS = 0.01  # per step
 EXPIRE_SECONDS = 0.3  # interval between checks for idle uploads
 QUIET_AFTER_BYTES = 32  # so that a leader alternates between splitting large chunks and logging them whole
 CONGESTED_CHANCE = 0.02  # probability of a write stall each time the driver checks
@@ -95,6 +92,17 @@ def metrics() -> NodeMetrics:
 
 def _is_fragment(command: bytes) -> bool:
     return command.startswith(command_prefix(database_number(command)) + FRAGMENT)
+
+
+class _SimComponents(NodeComponents):
+    """Production's components, whose log compaction a fault can force or suspend."""
+
+    def __init__(self, node: SimNode, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._node = node
+
+    def find_needed_index(self) -> int | None:
+        return self._node.vary_needed_index(super().find_needed_index())
 
 
 class SimNode:
@@ -145,6 +153,7 @@ class SimNode:
         self.on_exit: Callable[[SimNode, float | None], None] = lambda node, seconds: None
         self._triggered_crash: Crash | None = None
         self._peers: dict[int, Peer] = {}  # peers seen in this incarnation
+        self.disk_full_peers: set[int] = set()  # those whose latest message reported a full disk
         self.network = network
         self._checker = checker
         self._rng = world.random(f"node {node_id}")
@@ -223,9 +232,25 @@ class SimNode:
         restored, self._is_copy = self._is_copy, False
         if restored:
             skip_terms(wal)
-        membership = applied_membership(state, self._identity)
-        self.driver = Driver(
-            Config(
+        self.wal = wal
+        self.state = state
+        self.engine = state.default
+        self._peers, self.disk_full_peers = {}, set()
+        parts = self._assemble(DurableState(wal, state, applied_membership(state, self._identity)))
+        self.driver, self.disk = parts.driver, parts.disk
+        self._snapshot_service = SnapshotService(parts.snapshots)
+        self.links = SimLinks(self, self._wall_clock) if self.network.has_links else None
+        self.service = parts.add_storage(self._new_service, is_copy=restored)
+        self.members = parts.members
+        self.driver.on_applied.append(self._on_applied)
+        self.driver.on_role.append(self._on_role_change)
+        self.driver.on_installed.append(lambda: self._checker.on_installed(self))
+        self._checker.on_started(self)
+        self._tasks = [self.loop.create_task(self._run(parts))]
+
+    def _assemble(self, durable: DurableState) -> NodeComponents:
+        settings = Settings(
+            raft=Config(
                 self.id,
                 frozenset(),
                 heartbeat_ticks=self.heartbeat_ticks,
@@ -235,81 +260,61 @@ class SimNode:
                 max_apply_bytes=4096,
                 piggyback_commit=True,
             ),
-            wal,
-            state,
-            SimTransport(self),
-            membership=membership,
-            activate_snapshot=self._activate_snapshot,
             tick_seconds=self.tick_seconds,
+            limits=LIMITS,
+            log_keep_bytes=min(KEEP_BYTES),
+            log_keep_seconds=1e9,
+            compaction_interval_seconds=COMPACTION_INTERVAL_SECONDS,
+            disk_reserve_bytes=RESERVE,
+        )
+        names = self.world.random(f"names {self.id} {self.incarnation}")
+        environment = Environment(
+            metrics=metrics(),
             fatal=self._fatal,
-            rng=ElectionTimeoutRandom(self),
+            measure_disk=lambda: DiskUsage(self.files.free, AMPLE_BYTES),
+            observer=None,
             writer=lambda log, loop, done, fatal, install, synced: SimWriter(
                 self, log, loop, done, fatal, install
             ),
             in_thread=self._in_thread,
-            clock=JitteryClock(self),
+            rng=ElectionTimeoutRandom(self),
+            apply_clock=JitteryClock(self),
+            new_timeline_id=lambda: f"{names.getrandbits(128):032x}",
         )
-        self.wal = wal
-        self.state = state
-        self.engine = state.default
-        names = self.world.random(f"names {self.id} {self.incarnation}")
-        self.members = MembershipManager(self.driver, lambda: f"{names.getrandbits(128):032x}")
-        self.members.restored = restored
-        self._peers = {}
-        self.disk = disk = DiskWatcher(
-            lambda: DiskUsage(self.files.free, AMPLE_BYTES),
-            RESERVE,
-            lambda: self.driver.transfer_candidates(self._is_connected),
-            self.driver.transfer_leader,
-            lambda node: self._peers[node].has_room if self._is_connected(node) else None,
-            self._in_thread,
-            voter_sets=self.driver.quorum_voter_sets,
-            node_id=self.id,
+        snapshots = Snapshots(self)
+        replication = Replication(
+            peers=self,
+            transport=SimTransport(self),
+            directory=DIRECTORY,
+            create_snapshot_store=snapshots.create_store,
+            fetcher=snapshots.fetcher,
+            snapshot_source=lambda source, address: SimSource(self, source),
+            open_store=self.databases.open_fetched,
+            activate_snapshot=self._activate_snapshot,
+            retention_seconds=PEER_TIMEOUT_SECONDS,
+            clock=lambda: asyncio.get_running_loop().time(),
         )
-        SlowLeaderWatcher(
-            self.driver, lambda node: self._is_connected(node) and self._peers[node].has_room, lambda: False
-        )
-        self.links = SimLinks(self, self._wall_clock) if self.network.has_links else None
-        self.service = self._new_service(disk)
-        self.driver.on_applied.append(self._on_applied)
-        self.driver.on_role.append(self._on_role_change)
-        self.driver.on_installed.append(lambda: self._checker.on_installed(self))
-        self.snapshots = Snapshots(self, membership)
-        compactor = LogCompactor(
-            self.driver,
-            wal,
-            keep_bytes=min(KEEP_BYTES),
-            keep_seconds=1e9,
-            needed_index=self._needed_index,
-            interval_seconds=COMPACTION_INTERVAL_SECONDS,
-        )
-        self._checker.on_started(self)
-        self._tasks = [self.loop.create_task(self._run(compactor))]
+        return _SimComponents(self, self._identity, durable, settings, environment, replication)
 
     def _report(self, violation: str) -> None:
         self.world.errors.append(f"{self.name} {violation}")
 
-    def _new_service(self, disk: DiskWatcher) -> StorageService:
+    def _new_service(self, driver: Driver, **arguments: Any) -> StorageService:
         """Create `storage_servicer` with a service for each database, and return the default service."""
-        self.storage_servicer = router = StorageRouter(self.driver, partial(self._new_database_service, disk))
+        self.storage_servicer = router = StorageRouter(driver, self._new_database_service, **arguments)
         return router.default
 
-    def _new_database_service(self, disk: DiskWatcher, driver: DatabaseDriver, **shared: Any) -> StorageService:
+    def _new_database_service(self, driver: DatabaseDriver, **arguments: Any) -> StorageService:
+        arguments["level"] = lambda: self.level
         service = StorageService(
             driver,
-            self._identity,
-            LIMITS,
-            metrics(),
             clock=self._wall_clock if self.links is None else self.links.clock.now,
             clock_report=ClockReport if self.links is None else self.links.clock.report,
             bounds=self.bounds,
-            room=disk.level_for_writes,
-            level=lambda: self.level,
             work_clock=JitteryClock(self),
             pack_wait_seconds=self.pack_wait_seconds,
-            scarce=disk.is_low_on_space,
             share=ReadShare(relays=True),
-            **shared,
+            **arguments,
         )
         self._tune_service(service)
         return service
@@ -325,23 +330,18 @@ class SimNode:
         service._invalidations.idle_after_messages = 2  # simulated clients are never idle for long
         DeliveryMonitor(service._invalidations, service._engine, self._report)
 
-    async def _run(self, compactor: LogCompactor) -> None:
+    async def _run(self, parts: NodeComponents) -> None:
         try:
             await self.driver.start()
             await self.disk.poll()
-            self._tasks.append(asyncio.get_running_loop().create_task(self.disk.run()))
-            await self.snapshots.store.start()
-            if self.assigns_timeline_id:
-                self._tasks.append(asyncio.get_running_loop().create_task(self._reconcile_members()))
-            self._tasks.append(
-                asyncio.get_running_loop().create_task(reclaim_forever(self.driver, self._run_delayed))
-            )
-            await compactor.run()
+            await parts.snapshots.start()
+            reports = [self._report_members()] if self.assigns_timeline_id else []
+            await asyncio.gather(*parts.background_tasks(), *reports)
         except OSError as error:  # includes a full disk at startup, which ends the process
             self._fatal(error)
 
-    async def _reconcile_members(self) -> None:
-        """Reconcile the membership as a leader does when all members support timeline ids."""
+    async def _report_members(self) -> None:
+        """Report the members as their handshakes would, so that the leader can assign a timeline id."""
         for node, address in self._identity.members.items():
             self.members.record_member_info(
                 Member(node, address=address, instance=f"{node:032x}", version=self.reported_level)
@@ -349,23 +349,19 @@ class SimNode:
         while True:
             await asyncio.sleep(RECONCILE_INTERVAL_SECONDS)
             self._record_new_members()
-            await self.members.reconcile()
+            await self.members.reconcile()  # sooner than the leader would, because runs are short
 
     def _record_new_members(self) -> None:
         """Hook for runs that must simulate the handshakes between new and existing members."""
 
-    def _needed_index(self) -> int | None:
-        """Return the index from which `LogCompactor` must keep the log, or None if it may compact everything."""
+    def vary_needed_index(self, needed: int | None) -> int | None:
+        """Return the index from which the log is kept. Faults can force more or less compaction than `needed`."""
         if self.world.now < self.compact_until:
             return None
         if self.world.now < self.keep_all_until:
             return 0
         kept = self.wal.compaction_point(max_bytes=self._keep_bytes)
-        store = self.snapshots.store
-        peers = self.driver.needed_index(
-            PEER_TIMEOUT_SECONDS, lambda node: store.last_sent_index(receiver_name(node))
-        )
-        return min(index for index in (kept, store.needed_index, peers) if index is not None)
+        return kept if needed is None else min(kept, needed)
 
     async def _in_thread(self, function: Callable[[], Done]) -> Done:
         """Simulate a worker thread: run `function` after a disk delay, and return after another."""
@@ -373,11 +369,6 @@ class SimNode:
         result = function()
         await asyncio.sleep(self.disk_delay())
         return result
-
-    async def _run_delayed(self, function: Callable[[], Done]) -> Done:
-        """Like `_in_thread`, but with a fixed delay that a slow disk does not affect."""
-        await asyncio.sleep(RECLAIM_SECONDS)
-        return function()
 
     def _wall_clock(self) -> float:
         return EPOCH + self.world.now + self.clock_offset
@@ -470,7 +461,8 @@ class SimNode:
         self.crash_point("after fetch")
 
     async def serve_snapshot(self, receiver: int, request: raft_pb.SnapshotRequest, context: Any) -> None:
-        await self.snapshots.serve(receiver, request, context)
+        """Serve one snapshot stream, as the node's gRPC server would."""
+        await self._snapshot_service.serve(PeerInfo(receiver, "", "", INTERLEAVED_LEVEL, "", 1), request, context)
 
     def _activate_snapshot(self, base: SnapshotBase) -> None:
         """Switch to the snapshot's database as production does. Renaming the file `database` is atomic and
@@ -488,17 +480,21 @@ class SimNode:
     def receive(self, message: Message, has_room: bool) -> None:
         if self.loop is not None:
             self._peers[message.from_node] = Peer(self.world.now, has_room)
+            (self.disk_full_peers.discard if has_room else self.disk_full_peers.add)(message.from_node)
             self.driver.receive([message])
 
-    def _is_connected(self, node: int) -> bool:
+    def is_connected(self, node: int) -> bool:
         """Return whether a message from the peer has arrived recently."""
         if self.links is not None:
             return self.links.is_connected(node) and node in self._peers
         return node in self._peers and self.world.now - self._peers[node].last_seen < PEER_TIMEOUT_SECONDS
 
+    def has_space(self, node: int) -> bool | None:
+        return self._peers[node].has_room if self.is_connected(node) else None
+
     def is_peer_reachable(self, node: int) -> bool:
         """Return what the node reports about a peer in its status and its metrics."""
-        return self._is_connected(node) and not self.driver.is_peer_unresponsive(node)
+        return self.is_connected(node) and not self.driver.is_peer_unresponsive(node)
 
     async def serve(self, requests: AsyncIterator[Any], context: Any) -> None:
         await self.storage_servicer.Session(self._incoming(requests), context)

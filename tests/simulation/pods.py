@@ -16,7 +16,6 @@ from raftstorage.node.datadir.identity import DirectoryError, NodeIdentity, Node
 from raftstorage.node.membership.bootstrap import resolve_identity
 from raftstorage.node.membership.discovery import discover_leader
 from raftstorage.node.membership.join import JoinError, JoiningService, LearnerPromotion
-from raftstorage.node.membership.members import LeaderMaintenance
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.process.runtime import EXIT_DIRECTORY
@@ -27,7 +26,7 @@ from raftstorage.node.versions import VERSIONS
 
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.network import Network
-from tests.simulation.node import SimNode, metrics
+from tests.simulation.node import SimNode
 from tests.simulation.world import Exit, SimLoop, World
 
 CLUSTER_ID = "ab" * 16
@@ -86,11 +85,10 @@ class PodNode(SimNode):
         assert self.loop is not None
         self._problems: dict[int, PeerProblem] = {}
         self.admin = AdminService(self.driver, self._identity, self.members, VERSIONS, StatusSources())
-        leadership = LeaderMaintenance(self.driver, self.members, metrics())
         self.members.record_member_info(self._me)
         promotion = LearnerPromotion(self.driver, self._directory)  # type: ignore[arg-type]
         seek = discover_leader(self.options, self._identity, self.driver, self.members, lambda addresses: None)
-        for work in (leadership.run(), promotion.run(), seek):
+        for work in (promotion.run(), seek):
             self._tasks.append(self.loop.create_task(work))
 
     def _fatal(self, error: BaseException) -> NoReturn:

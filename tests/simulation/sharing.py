@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from functools import partial, partialmethod
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -25,14 +25,13 @@ from raftstorage.client.cluster.embedded.node import LEAVE, EmbeddedDirectory
 from raftstorage.client.cluster.embedded.transport import LocalReplicas
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing import reads
-from raftstorage.node.datadir.disk_space import DiskWatcher
 from raftstorage.node.embedded import daemon, node
 from raftstorage.node.embedded.node import DirectoryInUse
 from raftstorage.node.embedded.reader import LocalReader
 from raftstorage.node.embedded.service import LocalService
 from raftstorage.node.embedded.spawn import WAITING_LINE
+from raftstorage.node.replica.driver import Driver
 from raftstorage.node.service.responses import Handler, Responder
-from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
@@ -45,7 +44,7 @@ from tests.simulation.history import History
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.mutants.sharing import MUTANTS
 from tests.simulation.network import Network
-from tests.simulation.node import LIMITS, PACK_WAIT_SECONDS, SimNode, metrics
+from tests.simulation.node import PACK_WAIT_SECONDS, SimNode
 from tests.simulation.node_environment import JitteryClock
 from tests.simulation.operations import Objects
 from tests.simulation.pack_model import PackModel
@@ -83,13 +82,17 @@ def _handle_and_sometimes_fail(handler: Handler, rng: Random, request: Any, resp
 class DirectoryNode(SimNode):
     """The database node, which runs in the process that has opened the directory."""
 
-    def _new_service(self, disk: DiskWatcher) -> LocalService:
-        loads, made = LocalReader(self.engine), StorageService.__init__
-        clocked = partialmethod(
-            made, work_clock=JitteryClock(self), bounds=self.bounds, pack_wait_seconds=PACK_WAIT_SECONDS
+    def _new_service(self, driver: Driver, **arguments: Any) -> LocalService:
+        service = LocalService(
+            driver,
+            self.disk,
+            LocalReader(self.engine),
+            clock=self._wall_clock,
+            work_clock=JitteryClock(self),
+            bounds=self.bounds,
+            pack_wait_seconds=PACK_WAIT_SECONDS,
+            **arguments,
         )
-        with mock.patch.object(StorageService, "__init__", clocked):
-            service = LocalService(self.driver, self._identity, LIMITS, metrics(), disk, loads, self._wall_clock)
         service._is_gil_contended = lambda: False
         slips = self.world.random(f"slips {self.incarnation}")
         commits = {

@@ -6,8 +6,9 @@ import asyncio
 import errno
 import hashlib
 import os
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
@@ -15,11 +16,7 @@ import grpc
 from raftstorage.client.cluster.streams.session import EOF
 from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import Checkpoint, EngineError
-from raftstorage.node.peers.handshake import PeerInfo
-from raftstorage.node.peers.snapshots import SnapshotService
-from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import SnapshotBase
-from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
 from raftstorage.node.snapshots.install import (
     INITIAL_DATABASE,
     InstalledDatabase,
@@ -30,8 +27,7 @@ from raftstorage.node.snapshots.install import (
 )
 from raftstorage.node.snapshots.receiver import FetchOptions, SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
-from raftstorage.node.snapshots.types import NullSnapshotObserver, SourceFailed, total_bytes
-from raftstorage.proto import INTERLEAVED_LEVEL
+from raftstorage.node.snapshots.types import SourceFailed, total_bytes
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.blob_files import BlobFileContents
@@ -177,58 +173,44 @@ class Databases:
 
 
 class Snapshots:
-    """The snapshot store, service, fetcher and installer of one incarnation of a node."""
+    """The snapshot fetcher of one incarnation of a node, and the factory of its snapshot store."""
 
-    def __init__(self, node: SimNode, initial_membership: Membership) -> None:
+    def __init__(self, node: SimNode) -> None:
         rng = node.world.random("snapshots")
-        options = SmallChunks(
+        self._options = SmallChunks(
             chunk_bytes=rng.choice(CHUNK_BYTES), max_age_seconds=2.0, max_lag=30, linger_seconds=1.0
         )
         self._node = node
-        self._initial_membership = initial_membership
-        disk, worker = node.databases.disk, SimWorker(node)
-        ids = node.world.random(f"snapshot ids {node.id} {node.incarnation}")
-        self.store = SnapshotStore(
-            DIRECTORY / "snapshots",
-            self._checkpoint,
-            floor=lambda: node.driver.first_index - 1,
-            applied=lambda: node.driver.applied_index,
-            options=options,
-            files=disk,
-            worker=worker,
-            new_id=lambda: f"{ids.getrandbits(128):032x}",
-        )
-        self._service = SnapshotService(self.store)
-        fetcher = SnapshotFetcher(
+        self._worker = SimWorker(node)
+        self._ids = node.world.random(f"snapshot ids {node.id} {node.incarnation}")
+        self.fetcher = SnapshotFetcher(
             DIRECTORY,
             options=replace(FETCH, sync_bytes=rng.choice(SYNC_BYTES)),
-            files=disk,
-            worker=worker,
-            rng=ids,
-        )
-        SnapshotInstaller(
-            node.driver,
-            DIRECTORY,
-            node.wal,
-            fetcher,
-            lambda source, address: SimSource(node, source),
-            NullSnapshotObserver(),
-            node.databases.open_fetched,
-            lambda: asyncio.get_running_loop().time(),
+            files=node.databases.disk,
+            worker=self._worker,
+            rng=self._ids,
         )
 
-    async def _checkpoint(self, directory: Path) -> Checkpoint:
+    def create_store(self, checkpoint: Callable[[Path], Awaitable[Checkpoint]], **arguments: Any) -> SnapshotStore:
+        return SnapshotStore(
+            DIRECTORY / "snapshots",
+            partial(self._observe_checkpoint, checkpoint),
+            options=self._options,
+            files=self._node.databases.disk,
+            worker=self._worker,
+            new_id=lambda: f"{self._ids.getrandbits(128):032x}",
+            **arguments,
+        )
+
+    async def _observe_checkpoint(
+        self, checkpoint: Callable[[Path], Awaitable[Checkpoint]], directory: Path
+    ) -> Checkpoint:
         self._node.crash_point("before checkpoint")
-        made = await checkpoint(self._node.driver, self._initial_membership, directory)
+        made = await checkpoint(directory)
         files = self._node.databases.disk.directory_contents(directory)
         self._node.on_checkpoint(database_name(made.index, made.term), digest(files))
         self._node.crash_point("after checkpoint")
         return made
-
-    async def serve(self, receiver: int, request: pb.SnapshotRequest, context: Any) -> None:
-        """Serve one snapshot stream, as the node's gRPC server would."""
-        peer = PeerInfo(receiver, "", "", INTERLEAVED_LEVEL, "", 1)
-        await self._service.serve(peer, request, context)
 
 
 class ThrottledContext:
