@@ -42,7 +42,7 @@ MAX_TIMEOUT_SECONDS, THOROUGH_TIMEOUT_SECONDS = 600, 7200
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("raftstorage")
-    group.addoption("--seed", type=int, default=None, help="seed of randomized tests (default: random, printed)")
+    group.addoption("--seed", type=int, default=1, help="seed of randomized tests (default: 1)")
     group.addoption("--thorough", action="store_true", help="also run the tests that are too slow for CI")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"
@@ -126,11 +126,12 @@ def pytest_configure(config: pytest.Config) -> None:
     for plugin in ("tiers", "watchdog"):
         config.pluginmanager.import_plugin(f"tests.support.{plugin}")
     gc.set_threshold(GC_THRESHOLD)
-    # Disable Hypothesis' deadlines: a slow example on a busy host is not a failure.
-    settings.register_profile("untimed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    # Disable Hypothesis' deadlines: a slow example on a busy host is not a failure. Its examples are the same in
+    # every run.
+    settings.register_profile(
+        "untimed", settings(), deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
+    )
     settings.load_profile("untimed")
-    if config.option.seed is None:
-        config.option.seed = random.SystemRandom().randrange(1 << 32)
 
 
 def pytest_report_header(config: pytest.Config) -> str:

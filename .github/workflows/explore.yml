@@ -1,0 +1,41 @@
+# The Tests workflow uses fixed seeds, so that a change cannot fail for an unrelated reason. This workflow runs the
+# randomized tests and the simulators with seeds that have not run before. A failure prints the seed that repeats it.
+name: Explore new seeds
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  explore:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged --tmpfs /dev/shm:exec,size=8g
+    env:
+      PYTHON: /usr/local/bin/python3
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0  # the compatibility tests run earlier releases from the history
+          persist-credentials: false
+      - name: Prepare the container
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update -q
+          apt-get install -q -y --no-install-recommends iproute2 npm
+          echo "SEED=$((1000000 + GITHUB_RUN_NUMBER * 1000))" >>"$GITHUB_ENV"
+      - name: Run the tests
+        run: .ci/run tests --seed="$SEED"
+      - name: Run the simulators
+        if: ${{ !cancelled() }}
+        run: |
+          .venv/bin/python -m tests.simulation --seeds 1000 --from "$SEED"
+          for name in sites sites.many_sites tier lifecycle sharing releases; do
+            .venv/bin/python -m "tests.simulation.$name" --seeds 100 --from "$SEED"
+          done
