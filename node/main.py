@@ -28,7 +28,6 @@ from raftstorage.node.process.runtime import (
     EXIT_CORRUPT,
     EXIT_DIRECTORY,
     EXIT_FATAL,
-    raise_open_files_limit,
     run_in_thread,
     trim_memory_until,
 )
@@ -46,6 +45,7 @@ from raftstorage.proto.settings.node_settings import SettingsError, apply_settin
 from raftstorage.proto.transport.tls import TlsError
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
+from raftstorage.proto.util.open_files import raise_open_files_limit
 
 log = logging.getLogger(__name__)
 

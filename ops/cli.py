@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.catalog import COMMANDS, EXAMPLES, SECTIONS
+from raftstorage.proto.util.open_files import raise_open_files_limit
 from typer.core import TyperGroup
 
 # Commands explain failed connections themselves, so grpcio's log would only repeat them. It reads this on import.
@@ -110,6 +111,7 @@ def main(
 
     Run `raftstorage COMMAND --help` for a command's options and examples.
     """
+    raise_open_files_limit()  # each store keeps a connection for every request in its window
 
 
 if __name__ == "__main__":

@@ -26,10 +26,10 @@ from pathlib import Path
 from raftstorage.node.embedded.node import DEFAULT_LIMITS, DirectoryInUse, EmbeddedNode
 from raftstorage.node.embedded.ownership import drop_root_privileges, wait_until_daemon_unneeded
 from raftstorage.node.embedded.spawn import WAITING_LINE, spawn_lock
-from raftstorage.node.process.runtime import raise_open_files_limit
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
+from raftstorage.proto.util.open_files import raise_open_files_limit
 
 #: How long the daemon waits for the directory lock in mode "next", and in the other modes.
 TRANSFER_LOCK_TIMEOUT_SECONDS, FREE_LOCK_TIMEOUT_SECONDS = 5.0, 1.0

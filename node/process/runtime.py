@@ -1,7 +1,7 @@
 """Process-level helpers for a node.
 
 - Background tasks and threads, and aborting the process after a fatal error.
-- The open-files limit and the connection limit derived from it. Each connection needs a file descriptor, and a
+- The connection limit, derived from the open-files limit. Each connection needs a file descriptor, and a
   node that cannot open its log must exit.
 - Detection of event loop stalls, which delay everything that the node does.
 - Returning freed memory to the operating system.
@@ -10,7 +10,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
 import errno
 import logging
@@ -36,11 +35,6 @@ EXIT_CORRUPT = 3
 EXIT_DIRECTORY = 5
 EXIT_FATAL = 70
 
-#: The open-files limit that a node requests. It is enough for all sessions and the table files of a large
-#: database.
-TARGET_OPEN_FILES = 65_536
-#: The per-process limit on macOS, which reports an unlimited hard limit but may refuse higher values.
-MACOS_MAX_OPEN_FILES = 10_240
 #: File descriptors reserved for RocksDB tables (see `engine.rocksdb`), log segments, snapshots, peers and
 #: the metrics port.
 RESERVED_FILES = 768
@@ -97,17 +91,6 @@ def abort_process(error: BaseException) -> NoReturn:
         os._exit(EXIT_DIRECTORY)
     damaged = isinstance(error, WalCorrupt | EngineError) and not isinstance(error, EngineWriteError)
     os._exit(EXIT_CORRUPT if damaged else EXIT_FATAL)
-
-
-def raise_open_files_limit() -> None:
-    """Raise the soft open-files limit, often only 1,024 or 256, to TARGET_OPEN_FILES or the hard limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (TARGET_OPEN_FILES, MACOS_MAX_OPEN_FILES):
-        wanted = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
-        if soft == resource.RLIM_INFINITY or soft >= wanted:
-            return
-        with contextlib.suppress(ValueError, OSError):
-            return resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def connection_limit() -> int:

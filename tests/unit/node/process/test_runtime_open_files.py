@@ -15,19 +15,21 @@ import pytest
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.process import runtime
-from raftstorage.node.process.runtime import MAX_CONNECTIONS, MIN_CONNECTIONS, RESERVED_FILES, TARGET_OPEN_FILES
+from raftstorage.node.process.runtime import MAX_CONNECTIONS, MIN_CONNECTIONS, RESERVED_FILES
 from raftstorage.node.service import server
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto.util.open_files import TARGET_OPEN_FILES, raise_open_files_limit
 
 from tests.unit.node.replica.driver_cluster import until
 
 RAISED = """
 import json, resource, sys
 from raftstorage.node.process import runtime
+from raftstorage.proto.util.open_files import raise_open_files_limit
 soft, hard = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-runtime.raise_open_files_limit()
+raise_open_files_limit()
 print(json.dumps([*resource.getrlimit(resource.RLIMIT_NOFILE), runtime.connection_limit()]))
 """
 
@@ -60,7 +62,7 @@ def test_the_limit_is_never_lowered_or_set_to_infinity(monkeypatch: pytest.Monke
         made: list[tuple[int, int]] = []
         monkeypatch.setattr(resource, "getrlimit", lambda what, before=before: before)
         monkeypatch.setattr(resource, "setrlimit", lambda what, limits, made=made: made.append(limits))
-        runtime.raise_open_files_limit()
+        raise_open_files_limit()
         assert made == ([] if after is None else [after])
         assert runtime.connection_limit() == connections
 
@@ -75,7 +77,7 @@ def test_macos_refuses_what_its_hard_limit_seems_to_allow(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(resource, "getrlimit", lambda what: (256, unlimited))
     monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    runtime.raise_open_files_limit()
+    raise_open_files_limit()
     assert made == [(10_240, unlimited)]
 
 
