@@ -47,7 +47,7 @@ def verify(archive: Archive) -> list[str]:
 
     point, dangling, failure = archive.manifest.last, [], None
     try:
-        dangling = _list_first(map(str, _find_dangling(archive, point, read_segment)), "more dangling reference")
+        dangling = _list_first(_find_dangling(archive, point, read_segment), "more dangling reference")
     except BackupError as error:
         failure = error  # the check of the other segments finds a damaged segment again, and names all of them
     problems: list[str] = []
@@ -67,8 +67,8 @@ def verify(archive: Archive) -> list[str]:
     return problems or _list_first(_find_damaged_blobs(archive, point), "more damaged blob") + dangling
 
 
-def _list_first(problems: Iterator[str], noun: str) -> list[str]:
-    listed = list(islice(problems, MAX_LISTED_PROBLEMS))
+def _list_first(problems: Iterator[object], noun: str) -> list[str]:
+    listed = list(map(str, islice(problems, MAX_LISTED_PROBLEMS)))
     more = sum(1 for _ in problems)
     return [*listed, f"and {format_count(more, noun)}"] if more else listed
 

@@ -35,7 +35,7 @@ class TerminalProgress(Progress):
     """A display with a title, a bar and `columns` for each task. It writes nothing to a pipe or a file.
 
     Every update is also reported to the node that supervises the command. A display that is started within another
-    hides that one until it stops. Only the main thread's displays are drawn.
+    hides the outer display until it stops. Only the main thread's displays are drawn.
     """
 
     _started: ClassVar[list[TerminalProgress]] = []

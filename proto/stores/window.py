@@ -15,7 +15,7 @@ Result = TypeVar("Result")
 MAX_WINDOW_REQUESTS = 64
 #: The total size of the items in the window. The item that reaches this limit is the last to be admitted.
 MAX_WINDOW_BYTES = 64 << 20
-#: The most that one item counts. Larger files are streamed, and four such transfers may overlap.
+#: The most that a single item counts. Larger files are streamed, and four such transfers may overlap.
 MAX_ITEM_BYTES = MAX_WINDOW_BYTES // 4
 #: Items in the window, including those that need no request and only wait for their turn.
 MAX_WINDOW_ITEMS = 16_384

@@ -1,6 +1,6 @@
 """A mock S3 bucket in memory, whose responses are delayed: `python -m tests.bench.delayed_bucket SECONDS`.
 
-It serves any number of requests at once, and needs less CPU time than its clients, so that a benchmark measures
+It serves any number of concurrent requests, and needs less CPU time than its clients, so that a benchmark measures
 the delay and not the store. It has no multipart uploads, and checks no signatures.
 
 The first line of output is the URL. Each line of input is answered with the number of requests and the most that

@@ -7,7 +7,8 @@ without a delay for each request. The database has one node. The bucket is the m
 its CPU time shows whether it is the limit.
 
 The second table has `backup verify` of a directory, with a tree of objects that are stored in random order. The
-bytes and the CPU time exclude those of verifying a backup of one object, which are mostly imports.
+bytes and the CPU time exclude those of verifying a backup of one object, which are mostly imports. Each row is
+the fastest of --rounds runs.
 
 --python selects the interpreter of another release, for the node and the commands. A size of 0 skips a table.
 Requires Linux.
@@ -162,7 +163,7 @@ def make_record(text: bytes, targets: Sequence[int]) -> bytes:
 
 
 def write_tree(path: Path, objects: int, dangling: int) -> None:
-    """Write a backup of a tree. Each of the last `dangling` objects refers to another missing object."""
+    """Write a backup of a tree. Each object also refers to the root, or to a missing object if it is broken."""
     generator, archive = random.Random(1), Archive(DirectoryStore(path))
 
     def fill(writer: SegmentWriter) -> tuple[bytes, bytes]:
@@ -171,7 +172,7 @@ def write_tree(path: Path, objects: int, dangling: int) -> None:
             if not position % OBJECTS_PER_TRANSACTION:
                 writer.add_transaction(TransactionHeader(tid := make_tid(position)))
             children = range(objects)[oid * CHILDREN_PER_OBJECT + 1 :][:CHILDREN_PER_OBJECT]
-            targets = [*children, *[objects + oid] * (oid >= objects - dangling)]
+            targets = [*children, objects + oid if oid >= objects - dangling else 0]
             text = generator.randbytes(TEXT_BYTES // 2).hex().encode()
             writer.add_revision(Revision(oid.to_bytes(8), make_record(text, targets)))
         return tid, Z64
@@ -180,10 +181,11 @@ def write_tree(path: Path, objects: int, dangling: int) -> None:
     archive.publish(lambda old: replace(old, parts=[part], checked=time.time()))
 
 
-def compare_dangling(python: str, objects: int, work: Path) -> None:
+def compare_dangling(python: str, objects: int, rounds: int, work: Path) -> None:
     def verify(objects: int, dangling: int) -> Usage:
         write_tree(path := work / f"backup-{objects}-{dangling}", objects, dangling)
-        return measure(python, "backup", "verify", path, status=int(dangling > 0))
+        runs = (measure(python, "backup", "verify", path, status=int(dangling > 0)) for _ in range(rounds))
+        return min(runs, key=lambda usage: usage.cpu_seconds)
 
     start = verify(1, 0)
     heading(f"Dangling references in {objects:,} objects", "MB read", "Ratio", "CPU s", "Ratio")
@@ -199,6 +201,7 @@ def main(
     blobs: int = 20_000,
     objects: int = 45_000,
     delay_ms: float = 30.0,
+    rounds: int = 3,
     python: str = sys.executable,
     directory: Path = Path(),
 ) -> None:
@@ -207,7 +210,7 @@ def main(
             compare_delays(python, blobs, delay_ms, Path(work))
             print()
         if objects:
-            compare_dangling(python, objects, Path(work))
+            compare_dangling(python, objects, rounds, Path(work))
 
 
 if __name__ == "__main__":
