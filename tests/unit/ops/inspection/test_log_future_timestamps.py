@@ -24,8 +24,8 @@ def log(db_address: str, *arguments: str) -> tuple[int, list[str]]:
     return done.exit_code, done.output.splitlines()
 
 
-def test_an_ambiguous_time_is_rejected(tmp_path: Path) -> None:
-    """Otherwise `undo $(raftstorage log --since ...)` would undo more than intended."""
+def test_an_ambiguous_time_gets_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise an operator who gives the output of `log --since` to `undo` would undo more than intended."""
     db_address, right = f"embedded:{tmp_path}/database", time.time
     with open_database(db_address) as db, db.transaction() as connection:
         connection.root["page"] = 1
@@ -43,14 +43,15 @@ def test_an_ambiguous_time_is_rejected(tmp_path: Path) -> None:
         with db.transaction() as connection:
             connection.root["page"] = 2
         latest = db.undo_log(0, 1)[0]
-        with later, pytest.raises(ValueError, match=r"a clock was wrong.* Give a tid"):
-            db.at(meanwhile)
+        with later, db.at(meanwhile):
+            assert "a clock was wrong" in caplog.text
         for known in (latest.tid, datetime.now(UTC)):
             with db.at(known) as then:
                 assert then.root["page"] == 2
     with later:
         for option in ("--since", "--until"):
-            status, lines = log(db_address, option, meanwhile.isoformat())
-            assert status == 2 and "a clock was wrong" in " ".join(lines)
+            caplog.clear()
+            assert log(db_address, option, meanwhile.isoformat())[0] == 0
+            assert "a clock was wrong" in caplog.text
         assert log(db_address, "--since", latest.tid.hex())[1][0].startswith(latest.tid.hex())
         assert len(log(db_address, "--since", before.isoformat())[1]) == 4
