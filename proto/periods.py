@@ -32,8 +32,6 @@ log = logging.getLogger(__name__)
 MAX_PERIODS = 100
 #: A cutoff moves by the errors of this many adjacent periods, so that nightly steps do not hold it for ever.
 MAX_CHAINED_PERIODS = 4
-#: A timestamp that was rounded to milliseconds is closer than this to its tid.
-ROUNDING_SECONDS = 0.002
 #: The error of a period whose size is unknown. It exceeds the range of tids.
 UNKNOWN_ERROR = 1 << 40
 
@@ -129,8 +127,7 @@ def describe_doubt(
     period = _add_up(near) if near else None  # a clock may be set in any number of steps
     if requested < future < last and find_next(requested) > future and not (period and period.end >= last):
         period = WrongPeriod(requested if period is None else period.start, last)  # nobody has recorded it yet
-    # The local clock may be behind, so a time that seems to be in the future may still be in a period.
-    if period is None or (requested > future and _is_timestamp(requested, last, find_next)):
+    if period is None:
         return ""
     low = max(period.start, _shift(requested, -period.early))
     high = min(period.end, _shift(requested, period.late), last)
@@ -165,12 +162,6 @@ def _list_adjacent(requested: bytes, periods: Periods, links: int) -> list[Wrong
 def _add_up(periods: Sequence[WrongPeriod]) -> WrongPeriod:
     starts, ends, early, late = zip(*periods, strict=True)
     return WrongPeriod(min(starts), max(ends), min(sum(early), UNKNOWN_ERROR), min(sum(late), UNKNOWN_ERROR))
-
-
-def _is_timestamp(requested: bytes, last: bytes, find_next: Callable[[bytes], bytes]) -> bool:
-    """Return whether `requested` is the time of a transaction, possibly rounded."""
-    low, high = (timestamp_tid(tid_to_seconds(requested) + each * ROUNDING_SECONDS) for each in (-1, 1))
-    return low < last and find_next(low) <= high
 
 
 def merge_periods(periods: Iterable[WrongPeriod]) -> Periods:
