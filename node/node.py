@@ -286,6 +286,7 @@ class Node:
             blob_store=absolute_location(options.blob_store),
             follows=bool(self._upkeep.follow),
             await_restore=options.await_restore,
+            restore_source=options.restore_source,
             without_backup=options.without_backup,
             has_backup_job=BACKUP in options.separate_job,
         )

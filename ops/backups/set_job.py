@@ -31,6 +31,7 @@ from raftstorage.ops.backups.job import (
     choose_backoff,
     is_due,
     reporting_refusal,
+    require_no_refused_restore,
     start_backup_job,
 )
 from raftstorage.ops.backups.prune import Retention, record_failed_prune
@@ -190,6 +191,7 @@ class BackupSetJob(ExitStack):
             clock, _ = get_clock_and_site_role(cluster)
             statuses = list_whole_cluster(cluster, self._wait_timeout)
             if not root.manifest.number:
+                require_no_refused_restore(root, cluster, self._expected_every)
                 if self._require_existing:
                     self._require_no_missing_backup(statuses)
                 root.require_usable_location()

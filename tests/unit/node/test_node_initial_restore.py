@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from raftstorage.client import ClientDisconnected
+from raftstorage.client import ClientDisconnected, NoSuchDatabase
+from raftstorage.client.cluster.calls.admin import subscribe
 from raftstorage.ops.commands.restore import begin_initial_restore
 from raftstorage.proto import storage_pb2 as pb
 
@@ -38,8 +39,10 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
 
         restore = ("restore", backup, "--initial", "--to", nodes.addresses)
         assert list_admitted() == []
-        with pytest.raises(ClientDisconnected, match="until it has been restored"):
-            hosting.storage(wait_timeout=1)
+        for name in ("", "shop"):  # the restore has not created `shop` yet
+            with pytest.raises(ClientDisconnected, match="until it has been restored"):
+                hosting.storage(name, wait_timeout=1)
+        assert "until it has been restored" in run("status", f"{nodes.addresses}/shop", status=1)
 
         # An attempt that restores everything, but ends before it has recorded that.
         assert begin_initial_restore(hosting.catalog)
@@ -53,6 +56,8 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
         assert "database shop" in run(*restore)
         assert list_admitted() == ["application", "backup", "restore"]
         assert run("status", nodes.addresses).startswith("healthy")
+        with pytest.raises(NoSuchDatabase):
+            hosting.storage("unknown")
         shop = hosting.database("shop")
         assert read(shop) == {"state": "saved"}
         write(shop, state="changed")
@@ -62,16 +67,59 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
         assert read(shop) == {"state": "changed"}
 
 
-def test_the_option_has_no_effect_on_a_cluster_with_other_data(backup: Path, tmp_path: Path) -> None:
-    with start_nodes(tmp_path, 1) as nodes, Hosting(nodes) as hosting:
+def test_a_restore_needs_the_option(backup: Path, tmp_path: Path) -> None:
+    with start_nodes(tmp_path, 1) as nodes:
+        assert "do not have --await-restore" in run(
+            "restore", backup, "--initial", "--to", nodes.addresses, status=1
+        )
+
+
+FAILING = "raftstorage_node_job_failing"
+FIRST, LATER, OWN = "s3://old/site at 10:41", "s3://old/site at 10:42", "s3://own/site"
+
+
+@pytest.mark.parametrize(
+    ("recorded", "is_refused_by_source"),
+    [
+        pytest.param(None, {"": True, FIRST: True}, id="never restored"),
+        pytest.param(FIRST, {"": False, FIRST: False, LATER: True, OWN: True}, id="restored"),
+        pytest.param("", {FIRST: False, "/backup": False, f"{OWN}-2": False, OWN: True}, id="restored by 0.5.0"),
+    ],
+)
+def test_a_refused_restore_is_reported_and_holds_back_only_new_backups(
+    backup: Path, tmp_path: Path, recorded: str | None, is_refused_by_source: dict[str, bool]
+) -> None:
+    with start_nodes(tmp_path, 1, await_restore=recorded is not None) as nodes:
         restore = ("restore", backup, "--initial", "--to", nodes.addresses)
-        assert "do not have --await-restore" in run(*restore, status=1)
-        write(db := hosting.database(), state="own")
-        nodes.stop(1)
-        nodes.start(1, await_restore=True)
-        assert "has other data" in run(*restore, status=1)
-        write(db, state="still writable")
-        assert len(hosting.catalog.list().databases) == 1
+        recurring = ("--from", nodes.addresses, "--expect-every=1h")
+        if recorded is not None:
+            run(*restore, f"--source={recorded}")
+        with Hosting(nodes) as hosting:
+            write(hosting.database(), state="own")
+            cluster = hosting.storage().cluster
+            for location in (OWN, "/backup"):
+                subscribe(cluster, f"{location} 0123abcd", cluster.read_point())
+        run("backup", tmp_path / "existing", *recurring, "--all")
+
+        for number, (source, is_refused) in enumerate(is_refused_by_source.items()):
+            nodes.stop(1)
+            nodes.start(1, await_restore=True, restore_source=source)
+            nodes.wait_for_leader()
+            result = run(*restore, f"--source={source}", status=is_refused)
+            assert ("was refused" if is_refused else "already been restored") in result
+            report = run("status", nodes.addresses)
+            assert report.startswith("degraded" if is_refused else "healthy"), (source, report)
+            assert ("the restore was refused" in report) == is_refused
+            assert nodes.nodes[1].metrics.registry.get_sample_value(FAILING, {"task": "restore"}) == is_refused
+            with Hosting(nodes) as hosting:
+                assert read(hosting.database())["state"] == "own"
+                write(hosting.database(), number=number)
+            run("backup", tmp_path / "existing", *recurring, "--all")
+            for kind, options in (("one", ()), ("all", ("--all",))):
+                new = tmp_path / f"{kind}-{number}"
+                run("backup", new, *recurring, *options, status=is_refused)
+                assert any(each.is_file() for each in new.rglob("*")) != is_refused
+        run("backup", tmp_path / "by-hand", "--from", nodes.addresses, "--all")
 
 
 @pytest.mark.parametrize("has_data", [False, True])
