@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from io import BytesIO
-from itertools import count
 from typing import Any, NamedTuple
 
 from persistent import Persistent, PickleCache
@@ -32,12 +31,6 @@ _PLAIN_TYPES = frozenset({str, int, float, bool, type(None), bytes, list, dict, 
 #: The types whose values may have an oid. A class has an oid if the class itself is persistent.
 _REFERENCE_TYPES = (Persistent, type, WeakRef)
 _OID_TYPES = (bytes, type(None))
-
-
-#: The opcode that refers to a record's own class from within its state. The class is the first memo entry.
-_MEMOIZED_CLASS = pickle.BINGET + b"\0"
-#: The end of a class pickle whose only memo entry is the class. The pickle of a nested class has more entries.
-_SIMPLE_CLASS_END = b"\n" + pickle.BINPUT + b"\0" + pickle.STOP
 
 
 class _ClassPickle(NamedTuple):
@@ -100,11 +93,6 @@ class RecordWriter:
             if class_pickle is None:
                 class_pickle = self._dump_class(obj)
             state = obj.__getstate__()
-            if type(state) is tuple and len(state) == 2 and type(state[1]) is cls:
-                try:
-                    return class_pickle.data + self._dump_leaf(class_pickle, *state)
-                except _HasReferences:
-                    pass
             if cls not in self._classes_with_references:
                 try:
                     return class_pickle.data + self._dump(self._plain, class_pickle, state)
@@ -155,23 +143,6 @@ class RecordWriter:
             pickler.clear_memo()  # the memo would keep the objects alive
         return file.getvalue()
 
-    def _dump_leaf(self, class_pickle: _ClassPickle, items: Any, next_leaf: Any) -> bytes:
-        """Pickle the state of a BTree leaf without calling `persistent_id` for each item.
-
-        Usually a leaf's only reference is to the next leaf, so that reference is encoded by hand. Raises
-        _HasReferences if this fast path does not apply.
-        """
-        if next_leaf._p_oid is None or next_leaf._p_jar is not self._connection or not items:
-            raise _HasReferences
-        # A custom `__getstate__` can return a similar pair, for which the memo opcodes below would be wrong.
-        if type(items) is not tuple or not class_pickle.data.endswith(_SIMPLE_CLASS_END):
-            raise _HasReferences
-        pickled_items = self._dump(self._plain, class_pickle, items)
-        puts = _memo_opcodes_after(pickled_items)
-        oid = pickle.SHORT_BINBYTES + b"\x08" + next_leaf._p_oid + next(puts)
-        reference = oid + _MEMOIZED_CLASS + pickle.TUPLE2 + next(puts) + pickle.BINPERSID
-        return b"".join((pickled_items[:-1], reference, pickle.TUPLE2, next(puts), pickle.STOP))
-
     def _persistent_id(self, part: object) -> Any:
         """Return the persistent id of a persistent object, or None for a value that is pickled inline."""
         if type(part) in _PLAIN_TYPES or not isinstance(part, _REFERENCE_TYPES):
@@ -211,18 +182,6 @@ class RecordWriter:
         if reference.dm is self._connection:
             return ["w", (reference.oid,)]
         return ["w", (reference.oid, reference.database_name)]
-
-
-def _memo_opcodes_after(data: bytes) -> Iterator[bytes]:
-    """Yield the memo opcodes that a pickler would write after `data`.
-
-    `data` must end with a memo opcode and STOP.
-    """
-    latest = data[-2] if data[-3:-2] == pickle.BINPUT else int.from_bytes(data[-5:-1], "little")
-    for number in count(latest + 1):
-        yield (
-            pickle.BINPUT + bytes((number,)) if number < 256 else pickle.LONG_BINPUT + number.to_bytes(4, "little")
-        )
 
 
 class Unpickler(pickle.Unpickler):
