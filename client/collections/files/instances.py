@@ -82,8 +82,9 @@ def _conform_to_default(value: Any, make: Callable[[], Any]) -> Any:
     default = None
     with suppress(Exception):  # the factory may need a context, such as a request
         default = make()
-    is_overruled = type(default) is not type(value) and type(default).__module__ == "builtins"
-    return value if is_overruled else _conform(value, default)
+    # A built-in container adds nothing to the annotation, except the types of its items.
+    is_ignored = type(default).__module__ == "builtins" and not (default and type(default) is type(value))
+    return value if is_ignored else _conform(value, default)
 
 
 def _find_model(name: str, value: Any, held: Any, evidence: Evidence) -> Any:
