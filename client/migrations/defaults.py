@@ -14,7 +14,7 @@ from typing import Any
 from BTrees.OOBTree import OOBTree
 
 from ..objects import Connection
-from ..objects.records.field_defaults import MissingFieldError, list_refused_fields, store_refused_fields
+from ..objects.records.field_defaults import MissingAttributeError, list_refused_fields, store_refused_fields
 from .state import ROOT_KEY, get_state
 
 #: The number of objects that get their deferred defaults in one transaction.
@@ -30,7 +30,7 @@ def store_or_defer_defaults(state: Any, objects: list[Any], *, is_last: bool) ->
             state.setdefault("deferred", OOBTree())[obj._p_oid] = obj
 
 
-def store_deferred_defaults(run: Callable[..., Any], only: MissingFieldError | None = None) -> bool:
+def store_deferred_defaults(run: Callable[..., Any], only: MissingAttributeError | None = None) -> bool:
     """Store the defaults that finished steps have deferred, or only the field of an error.
 
     `run` runs one transaction. Returns whether any object has changed.

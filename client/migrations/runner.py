@@ -36,7 +36,7 @@ from transaction.interfaces import TransientError
 
 from ..objects import Connection, Database
 from ..objects.change_feed import ChangesLost
-from ..objects.records.field_defaults import MissingFieldError
+from ..objects.records.field_defaults import MissingAttributeError
 from ..zodb import Broken, POSException
 from .defaults import store_deferred_defaults, store_or_defer_defaults
 from .scan import ClassFilter, iter_records, make_name_filter
@@ -276,7 +276,7 @@ class _StepRunner:
                 raise StepFailed(f"{self._step}: {error}", self._step.number, None) from error
             except StepFailed as error:  # the step may read a default that an earlier step has deferred
                 cause, run = error.__cause__, self._transactions.run
-                if not (isinstance(cause, MissingFieldError) and store_deferred_defaults(run, cause)):
+                if not (isinstance(cause, MissingAttributeError) and store_deferred_defaults(run, cause)):
                     raise
             except _StepTakenOver:
                 self._wait_for_other_runner(timeout)
@@ -324,7 +324,7 @@ class _StepRunner:
 
             try:
                 rebuild(run, number.to_bytes(8))
-            except (TypeError, ValueError, MissingFieldError) as error:
+            except (TypeError, ValueError, MissingAttributeError) as error:
                 message = f"{step}: cannot rebuild collection 0x{number:016x}: {format_error(error)}"
                 raise StepFailed(message, step.number, None) from error
 

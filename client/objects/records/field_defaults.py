@@ -38,7 +38,7 @@ _IS_PURE_PYTHON = hasattr(Persistent, "_Persistent__jar")
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
 
 
-class MissingFieldError(AttributeError):
+class MissingAttributeError(AttributeError):
     """An object of the class `obj` lacks the field `name`, and only a migration step can supply it."""
 
 
@@ -59,7 +59,7 @@ def with_missing_fields(cls: type, names: Iterable[str], state: Any) -> Any:
     """Return `state` with the factory's value for each field in `names` that it lacks.
 
     Whatever reads an object's state instead of its attributes must call this, so that it does not take a missing
-    field for None. Raises the same MissingFieldError as reading the attribute does.
+    field for None. Raises the same MissingAttributeError as reading the attribute does.
     """
     factories = default_factories(cls)
     for name in names if factories else ():
@@ -77,7 +77,7 @@ def list_refused_fields(obj: Any) -> list[str]:
     return [name for name in names if isinstance(getattr_static(obj, name, None), _Refusal)]
 
 
-def store_refused_fields(obj: Any, only: MissingFieldError | None = None) -> int:
+def store_refused_fields(obj: Any, only: MissingAttributeError | None = None) -> int:
     """Assign the defaults of refused fields, or only of the field of an error. Returns their number."""
     names = list_refused_fields(obj)
     if only is not None:
@@ -161,7 +161,7 @@ class _Refusal(NamedTuple):
     reason: str
 
     def __get__(self, obj: object, cls: object = None) -> NoReturn:
-        raise MissingFieldError(
+        raise MissingAttributeError(
             f"the object was stored without {self.cls.__name__}.{self.name}, whose default_factory {self.reason}. "
             f"To supply it, {_describe_step(self.cls)}",
             name=self.name,
