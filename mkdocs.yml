@@ -97,6 +97,7 @@ nav:
       - Transaction details: reference/transactions.md
       - Backup and restore details: reference/backups.md
       - Secondary site details: reference/sites.md
+      - Clock details: reference/clocks.md
       - Formats: reference/formats.md
       - Wire protocol: reference/wire-protocol.md
       - Versions: reference/versions.md
