@@ -1,6 +1,7 @@
 # Prometheus alerting rules. Outside Kubernetes, list this file under rule_files. Clusters are distinguished by the
 # namespace and job labels. docs/operations/alerts.md has a runbook for each alert, and tests/unit/helm tests the rules.
 # Series of a named database have the label `database`, which a summary shows as JOB/NAME.
+# The label `feature` says what an alert is about. The rules are sorted by it, and start with the core alerts.
 groups:
   - name: raftstorage
     rules:
@@ -15,7 +16,7 @@ groups:
           )
             unless max by (namespace, job) (raftstorage_node_term)
         for: 2m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: core}
         annotations:
           summary: Prometheus cannot scrape any node of {{ $labels.job }}.
           runbook: docs/operations/alerts.md#raftstoragedown
@@ -26,7 +27,7 @@ groups:
           sum by (namespace, job) (raftstorage_node_role{role="leader"}) == 0
             and sum by (namespace, job) (raftstorage_node_role{role!="learner"}) > 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: core}
         annotations:
           summary: Cluster {{ $labels.job }} has no leader, so nothing can be committed.
           runbook: docs/operations/alerts.md#raftstoragenoleader
@@ -45,22 +46,111 @@ groups:
             )
             unless on (namespace, job) ALERTS{alertname="RaftStorageNoLeader", alertstate="firing"}
         for: 90s
-        labels: {severity: critical}
+        labels: {severity: critical, feature: core}
         annotations:
           summary: Cluster {{ $labels.job }} does not complete commits.
           runbook: docs/operations/alerts.md#raftstoragecommitsstalled
 
-      - alert: RaftStorageAwaitsRestore
-        # Ask the leader, because a lagging node may not know that the restore is complete.
+      - alert: RaftStorageNoSpareVoter
+        # Prefer the leader's count: only the leader detects hung followers, whose connections stay open.
         expr: |
-          max by (namespace, job) (
-            raftstorage_node_awaits_restore and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
-          ) == 1
+          (
+            max by (namespace, job) (
+              raftstorage_node_spare_voters
+                and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
+            )
+              or max by (namespace, job) (raftstorage_node_spare_voters)
+          ) <= 0
+            and max by (namespace, job) (raftstorage_node_voters) >= 3
         for: 15m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: core}
         annotations:
-          summary: Cluster {{ $labels.job }} refuses applications until it has been restored from a backup.
-          runbook: docs/operations/alerts.md#raftstorageawaitsrestore
+          summary: Cluster {{ $labels.job }} cannot commit if it loses another voter.
+          runbook: docs/operations/alerts.md#raftstoragenosparevoter
+
+      - alert: RaftStorageDiskFull
+        expr: raftstorage_node_disk_full == 1
+        for: 2m
+        labels: {severity: critical, feature: core}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is full, and the node rejects commits if it is the leader.
+          runbook: docs/operations/alerts.md#raftstoragediskfull
+
+      - alert: RaftStorageDiskFills
+        expr: |
+          raftstorage_node_disk_free_bytes < 2 * raftstorage_node_disk_reserve_bytes
+            or (
+              predict_linear(raftstorage_node_disk_free_bytes[6h], 86400) < raftstorage_node_disk_reserve_bytes
+                and raftstorage_node_disk_free_bytes < 0.3 * raftstorage_node_disk_size_bytes
+            )
+        for: 30m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is nearly full, or will be within a day.
+          runbook: docs/operations/alerts.md#raftstoragediskfills
+
+      - alert: RaftStorageCertificateEnds
+        # Automatic renewal normally happens with a third of the lifetime left, so alert only below 20%.
+        expr: |
+          raftstorage_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+            and raftstorage_node_certificate_expiry_timestamp_seconds - time() < 0.2 * (
+              raftstorage_node_certificate_expiry_timestamp_seconds
+                - raftstorage_node_certificate_begin_timestamp_seconds)
+          or min by (namespace, job, client) (
+            raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+              and raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 0.2 * (
+                raftstorage_node_client_certificate_expiry_timestamp_seconds
+                  - raftstorage_node_client_certificate_begin_timestamp_seconds))
+        for: 30m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: >-
+            The certificate of {{ if $labels.client }}the client {{ $labels.client }}{{ else }}{{ $labels.instance }},
+            or its CA certificate,{{ end }} expires in
+            {{ $value | humanizeDuration }}.
+          runbook: docs/operations/alerts.md#raftstoragecertificateends
+
+      - alert: RaftStorageNoBackup
+        # A new database has no backup until the next run, which is within an hour by default.
+        expr: min by (namespace, job, database) (raftstorage_database_lacks_backup) == 1
+        for: 2h
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The database {{ $labels.job }}/{{ $labels.database }} has data, but no backup of it has succeeded.
+          runbook: docs/operations/alerts.md#raftstoragenobackup
+
+      - alert: RaftStorageCopyOverdue
+        # Use the minimum, because a lagging node may not know about the latest backup.
+        expr: min by (namespace, job, database, copy) (raftstorage_copy_overdue) == 1
+        for: 2m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} has stopped or keeps failing.
+          runbook: docs/operations/alerts.md#raftstoragecopyoverdue
+
+      - alert: RaftStorageCopyNotRestored
+        expr: max by (namespace, job, database, copy) (raftstorage_copy_restored) == 0
+        for: 5m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The last test restore of backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} failed.
+          runbook: docs/operations/alerts.md#raftstoragecopynotrestored
+
+      - alert: RaftStorageClientCutOff
+        expr: raftstorage_client_cut_off > 0
+        for: 2m
+        labels: {severity: critical, feature: core}
+        annotations:
+          summary: The application {{ $labels.instance }} cannot reach any node of {{ $labels.storage }}.
+          runbook: docs/operations/alerts.md#raftstorageclientcutoff
+
+      - alert: RaftStorageClientLeaderUnreachable
+        expr: raftstorage_client_leader_unreachable > 0 unless raftstorage_client_cut_off > 0
+        for: 2m
+        labels: {severity: critical, feature: core}
+        annotations:
+          summary: The application {{ $labels.instance }} cannot reach a leader of {{ $labels.storage }}, and cannot commit.
+          runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable
 
       - alert: RaftStorageCommitsRefused
         # The default database stays fenced after it has moved away, which matters only if all databases are fenced.
@@ -77,7 +167,7 @@ groups:
               )
           )
         for: 15m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: cluster}
         annotations:
           summary: The database {{ $labels.job }}/{{ $labels.database }} refuses commits ({{ $labels.reason }}).
           runbook: docs/operations/alerts.md#raftstoragecommitsrefused
@@ -85,32 +175,15 @@ groups:
       - alert: RaftStorageDiskStalled
         expr: raftstorage_node_disk_stall_seconds >= 5
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: cluster}
         annotations:
           summary: No log write has completed on {{ $labels.instance }} for {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstoragediskstalled
 
-      - alert: RaftStorageNoSpareVoter
-        # Prefer the leader's count: only the leader detects hung followers, whose connections stay open.
-        expr: |
-          (
-            max by (namespace, job) (
-              raftstorage_node_spare_voters
-                and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
-            )
-              or max by (namespace, job) (raftstorage_node_spare_voters)
-          ) <= 0
-            and max by (namespace, job) (raftstorage_node_voters) >= 3
-        for: 15m
-        labels: {severity: critical}
-        annotations:
-          summary: Cluster {{ $labels.job }} cannot commit if it loses another voter.
-          runbook: docs/operations/alerts.md#raftstoragenosparevoter
-
       - alert: RaftStorageMemberMissing
         expr: max by (namespace, job, peer) (raftstorage_node_peer_connected) == 0
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: No node of {{ $labels.job }} can reach member {{ $labels.peer }}.
           runbook: docs/operations/alerts.md#raftstoragemembermissing
@@ -125,7 +198,7 @@ groups:
                 * on (namespace, job, instance) group_left (node_id) raftstorage_node_info,
               "peer", "$1", "node_id", "(.+)")
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: >-
             Member {{ $labels.peer }} of {{ $labels.job }} is
@@ -139,7 +212,7 @@ groups:
             - min_over_time(max by (namespace, job) (raftstorage_node_term)[15m:30s])
             > 2 * max by (namespace, job) (raftstorage_node_voters)
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: The leader of {{ $labels.job }} changes frequently.
           runbook: docs/operations/alerts.md#raftstorageelections
@@ -147,64 +220,23 @@ groups:
       - alert: RaftStorageNodeRestarts
         # A node that crashes right after it starts is rarely up during a scrape, hence last_over_time.
         expr: last_over_time(raftstorage_node_unplanned_starts[15m]) > 3
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: Node {{ $labels.instance }} started {{ $value }} times within an hour without a clean stop.
           runbook: docs/operations/alerts.md#raftstoragenoderestarts
 
-      - alert: RaftStorageDiskFull
-        expr: raftstorage_node_disk_full == 1
-        for: 2m
-        labels: {severity: critical}
+      - alert: RaftStorageSnapshotsFail
+        expr: sum by (namespace, job, instance) (increase(raftstorage_node_snapshot_failures_total[1h])) > 5
+        labels: {severity: warning, feature: cluster}
         annotations:
-          summary: The disk of {{ $labels.instance }} is full, and the node rejects commits if it is the leader.
-          runbook: docs/operations/alerts.md#raftstoragediskfull
-
-      - alert: RaftStorageDiskFills
-        expr: |
-          raftstorage_node_disk_free_bytes < 2 * raftstorage_node_disk_reserve_bytes
-            or (
-              predict_linear(raftstorage_node_disk_free_bytes[6h], 86400) < raftstorage_node_disk_reserve_bytes
-                and raftstorage_node_disk_free_bytes < 0.3 * raftstorage_node_disk_size_bytes
-            )
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: The disk of {{ $labels.instance }} is nearly full, or will be within a day.
-          runbook: docs/operations/alerts.md#raftstoragediskfills
-
-      - alert: RaftStorageQuotaNearlyUsed
-        # Use the minimum, because a lagging node may not have finished a pack.
-        expr: |
-          min by (namespace, job, database) (raftstorage_database_quota_used_bytes / raftstorage_database_quota_bytes) > 0.9
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: The database {{ $labels.job }}/{{ $labels.database }} uses {{ $value | humanizePercentage }} of its quota.
-          runbook: docs/operations/alerts.md#raftstoragequotanearlyused
-
-      - alert: RaftStorageDiskSlow
-        expr: |
-          rate(raftstorage_node_wal_sync_seconds_sum[5m]) / rate(raftstorage_node_wal_sync_seconds_count[5m]) > 0.25
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: Log writes on {{ $labels.instance }} take {{ $value | humanizeDuration }} on average.
-          runbook: docs/operations/alerts.md#raftstoragediskslow
-
-      - alert: RaftStorageNodeHeldUp
-        expr: raftstorage_node_loop_lag_max_seconds > 0.5
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: The event loop of node {{ $labels.instance }} stalls for up to {{ $value | humanizeDuration }}.
-          runbook: docs/operations/alerts.md#raftstoragenodeheldup
+          summary: Snapshots fail repeatedly on {{ $labels.instance }}.
+          runbook: docs/operations/alerts.md#raftstoragesnapshotsfail
 
       - alert: RaftStorageClockWrong
         # The node's clock is compared with Prometheus's clock at each scrape.
         expr: abs(raftstorage_node_time_seconds - timestamp(raftstorage_node_time_seconds)) > 60
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstorageclockwrong
@@ -212,17 +244,34 @@ groups:
       - alert: RaftStorageClocksDisagree
         expr: raftstorage_node_clock_disputed == 1 or raftstorage_node_clock_correction_seconds != 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: cluster}
         annotations:
           summary: No majority of the voters agrees with the clock of {{ $labels.instance }}.
           runbook: docs/operations/alerts.md#raftstorageclocksdisagree
+
+      - alert: RaftStorageDiskSlow
+        expr: |
+          rate(raftstorage_node_wal_sync_seconds_sum[5m]) / rate(raftstorage_node_wal_sync_seconds_count[5m]) > 0.25
+        for: 15m
+        labels: {severity: warning, feature: performance}
+        annotations:
+          summary: Log writes on {{ $labels.instance }} take {{ $value | humanizeDuration }} on average.
+          runbook: docs/operations/alerts.md#raftstoragediskslow
+
+      - alert: RaftStorageNodeHeldUp
+        expr: raftstorage_node_loop_lag_max_seconds > 0.5
+        for: 15m
+        labels: {severity: warning, feature: performance}
+        annotations:
+          summary: The event loop of node {{ $labels.instance }} stalls for up to {{ $value | humanizeDuration }}.
+          runbook: docs/operations/alerts.md#raftstoragenodeheldup
 
       - alert: RaftStorageOverloaded
         expr: |
           sum by (namespace, job) (rate(raftstorage_node_refused_total{reason="busy"}[5m]))
             > 0.1 * sum by (namespace, job) (rate(raftstorage_node_call_seconds_count[5m]))
         for: 15m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: performance}
         annotations:
           summary: The nodes of {{ $labels.job }} are overloaded and reject more than 10% of requests.
           runbook: docs/operations/alerts.md#raftstorageoverloaded
@@ -232,7 +281,7 @@ groups:
           histogram_quantile(0.5, sum by (namespace, job, le) (
             rate(raftstorage_node_call_seconds_bucket{call=~"commit|finish"}[5m]))) > 1
         for: 15m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: performance}
         annotations:
           summary: >-
             The median commit latency of {{ $labels.job }} is
@@ -245,42 +294,118 @@ groups:
             and sum by (namespace, job) (rate(raftstorage_node_votes_total{result="conflict"}[10m]))
               > 0.5 * sum by (namespace, job) (rate(raftstorage_node_commits_total{result="committed"}[10m]))
         for: 15m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: performance}
         annotations:
           summary: More than a third of the transactions on {{ $labels.job }} have conflicts.
           runbook: docs/operations/alerts.md#raftstorageconflicts
 
       - alert: RaftStorageClientHangs
         expr: sum by (namespace, job) (increase(raftstorage_node_expired_votes_total[30m])) > 3
-        labels: {severity: warning}
+        labels: {severity: warning, feature: performance}
         annotations:
           summary: Clients of {{ $labels.job }} leave transactions unfinished, which blocks other clients.
           runbook: docs/operations/alerts.md#raftstorageclienthangs
 
-      - alert: RaftStoragePackStalls
-        expr: raftstorage_pack_running == 1 and changes(raftstorage_pack_done[1h]) == 0
-        for: 2h
-        labels: {severity: warning}
+      - alert: RaftStorageAwaitsRestore
+        # Ask the leader, because a lagging node may not know that the restore is complete.
+        expr: |
+          max by (namespace, job) (
+            raftstorage_node_awaits_restore and on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
+          ) == 1
+        for: 15m
+        labels: {severity: critical, feature: backup}
         annotations:
-          summary: The pack on {{ $labels.instance }}{{ with $labels.database }}/{{ . }}{{ end }} is making no progress.
-          runbook: docs/operations/alerts.md#raftstoragepackstalls
+          summary: Cluster {{ $labels.job }} refuses applications until it has been restored from a backup.
+          runbook: docs/operations/alerts.md#raftstorageawaitsrestore
 
-      - alert: RaftStorageNoBackup
-        # A new database has no backup until the next run, which is within an hour by default.
-        expr: min by (namespace, job, database) (raftstorage_database_lacks_backup) == 1
-        for: 2h
-        labels: {severity: warning}
+      - alert: RaftStorageCopyOld
+        # Use the minimum, because a lagging node may not know about the latest backup.
+        expr: |
+          min by (namespace, job, database, copy) (raftstorage_copy_age_seconds) > 1.5 * 86400
+            unless max by (namespace, job, database, copy) (raftstorage_copy_overdue)
+        for: 1h
+        labels: {severity: warning, feature: backup}
         annotations:
-          summary: The database {{ $labels.job }}/{{ $labels.database }} has data, but no backup of it has succeeded.
-          runbook: docs/operations/alerts.md#raftstoragenobackup
+          summary: >-
+            The backup or secondary site {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} is
+            {{ $value | humanizeDuration }} old.
+          runbook: docs/operations/alerts.md#raftstoragecopyold
+
+      - alert: RaftStorageCopyNotTried
+        # Failed test restores trigger RaftStorageCopyNotRestored. A backup that was never tested has no test age.
+        expr: |
+          min by (namespace, job, database, copy) (raftstorage_copy_trial_age_seconds) > 15 * 86400
+            or (
+              min by (namespace, job, database, copy) (raftstorage_copy_age_seconds)
+                and min by (namespace, job, database, copy) (raftstorage_copy_age_seconds offset 14d)
+                unless max by (namespace, job, database, copy) (raftstorage_copy_restored)
+            )
+        for: 1h
+        labels: {severity: warning, feature: backup}
+        annotations:
+          summary: Backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} has had no test restore for two weeks.
+          runbook: docs/operations/alerts.md#raftstoragecopynottried
+
+      - alert: RaftStorageCopyIncomplete
+        expr: min by (namespace, job, database, copy) (raftstorage_copy_incomplete) == 1
+        for: 5m
+        labels: {severity: warning, feature: backup}
+        annotations:
+          summary: A pack of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} did not wait for the backup or secondary site {{ $labels.copy }}, whose history now has a gap.
+          runbook: docs/operations/alerts.md#raftstoragecopyincomplete
+
+      - alert: RaftStorageCopyMissing
+        expr: min by (namespace, job, database, copy) (raftstorage_copy_missing) == 1
+        for: 5m
+        labels: {severity: warning, feature: backup}
+        annotations:
+          summary: The backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} was not found at its location.
+          runbook: docs/operations/alerts.md#raftstoragecopymissing
+
+      - alert: RaftStorageUpkeepOverdue
+        # Use the minimum, because a lagging node may not know about the latest success.
+        expr: min by (namespace, job, task) (raftstorage_upkeep_overdue) > 0
+        for: 5m
+        labels: {severity: warning, feature: upkeep}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} is overdue.
+          runbook: docs/operations/alerts.md#raftstorageupkeepoverdue
+
+      - alert: RaftStorageUpkeepFails
+        expr: min by (namespace, job, task) (raftstorage_upkeep_failures) > 0
+        for: 30m
+        labels: {severity: warning, feature: upkeep}
+        annotations:
+          summary: The {{ $labels.task }} job of {{ $labels.job }} keeps failing.
+          runbook: docs/operations/alerts.md#raftstorageupkeepfails
+
+      - alert: RaftStorageUpkeepOptionsDiffer
+        expr: max by (namespace, job) (raftstorage_upkeep_settings_differ) > 0
+        for: 1h
+        labels: {severity: warning, feature: upkeep}
+        annotations:
+          summary: The nodes of {{ $labels.job }} have different upkeep options.
+          runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
+
+      - alert: RaftStorageJobHeldBack
+        # A store with a retention period refuses deletions by design.
+        expr: >-
+          max by (namespace, job, database, task, cause) (
+            raftstorage_database_job_held_seconds{cause!="deletion_refused"}
+          )
+        for: 1h
+        labels: {severity: warning, feature: upkeep}
+        annotations:
+          summary: "The job {{ $labels.task }} of {{ $labels.job }}/{{ $labels.database }} is held back: {{ $labels.cause }}."
+          runbook: docs/operations/alerts.md#raftstoragejobheldback
 
       - alert: RaftStorageJobNeverSucceeded
-        # The alert above covers backups. Jobs do not start before the initial restore is complete.
+        # RaftStorageNoBackup covers backups. Jobs do not start before the initial restore is complete.
         expr: |
           min by (namespace, job, task) (raftstorage_node_job_never_succeeded{task!="backup"}) == 1
             unless on (namespace, job) raftstorage_node_awaits_restore == 1
         for: 2h
-        labels: {severity: warning}
+        labels: {severity: warning, feature: upkeep}
         annotations:
           summary: The {{ $labels.task }} job of {{ $labels.job }} has never succeeded.
           runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
@@ -291,77 +416,34 @@ groups:
           max by (namespace, job, task) (raftstorage_node_job_failing) == 1
             unless on (namespace, job) raftstorage_node_awaits_restore == 1
         for: 1h
-        labels: {severity: warning}
+        labels: {severity: warning, feature: upkeep}
         annotations:
           summary: The {{ $labels.task }} job of {{ $labels.job }} has found a problem, or is late.
           runbook: docs/operations/alerts.md#raftstoragejobfails
 
-      - alert: RaftStorageCopyOverdue
-        # Use the minimum, because a lagging node may not know about the latest backup.
-        expr: min by (namespace, job, database, copy) (raftstorage_copy_overdue) == 1
-        for: 2m
-        labels: {severity: warning}
+      - alert: RaftStoragePackStalls
+        expr: raftstorage_pack_running == 1 and changes(raftstorage_pack_done[1h]) == 0
+        for: 2h
+        labels: {severity: warning, feature: upkeep}
         annotations:
-          summary: The backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} has stopped or keeps failing.
-          runbook: docs/operations/alerts.md#raftstoragecopyoverdue
+          summary: The pack on {{ $labels.instance }}{{ with $labels.database }}/{{ . }}{{ end }} is making no progress.
+          runbook: docs/operations/alerts.md#raftstoragepackstalls
 
-      - alert: RaftStorageCopyOld
-        # Use the minimum, because a lagging node may not know about the latest backup.
+      - alert: RaftStorageQuotaNearlyUsed
+        # Use the minimum, because a lagging node may not have finished a pack.
         expr: |
-          min by (namespace, job, database, copy) (raftstorage_copy_age_seconds) > 1.5 * 86400
-            unless max by (namespace, job, database, copy) (raftstorage_copy_overdue)
-        for: 1h
-        labels: {severity: warning}
+          min by (namespace, job, database) (raftstorage_database_quota_used_bytes / raftstorage_database_quota_bytes) > 0.9
+        for: 15m
+        labels: {severity: warning, feature: hosting}
         annotations:
-          summary: >-
-            The backup or secondary site {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} is
-            {{ $value | humanizeDuration }} old.
-          runbook: docs/operations/alerts.md#raftstoragecopyold
-
-      - alert: RaftStorageCopyNotRestored
-        expr: max by (namespace, job, database, copy) (raftstorage_copy_restored) == 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The last test restore of backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} failed.
-          runbook: docs/operations/alerts.md#raftstoragecopynotrestored
-
-      - alert: RaftStorageCopyNotTried
-        # Failed test restores trigger the alert above. A backup that was never tested has no test age metric.
-        expr: |
-          min by (namespace, job, database, copy) (raftstorage_copy_trial_age_seconds) > 15 * 86400
-            or (
-              min by (namespace, job, database, copy) (raftstorage_copy_age_seconds)
-                and min by (namespace, job, database, copy) (raftstorage_copy_age_seconds offset 14d)
-                unless max by (namespace, job, database, copy) (raftstorage_copy_restored)
-            )
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: Backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} has had no test restore for two weeks.
-          runbook: docs/operations/alerts.md#raftstoragecopynottried
-
-      - alert: RaftStorageCopyIncomplete
-        expr: min by (namespace, job, database, copy) (raftstorage_copy_incomplete) == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: A pack of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} did not wait for the backup or secondary site {{ $labels.copy }}, whose history now has a gap.
-          runbook: docs/operations/alerts.md#raftstoragecopyincomplete
-
-      - alert: RaftStorageCopyMissing
-        expr: min by (namespace, job, database, copy) (raftstorage_copy_missing) == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The backup {{ $labels.copy }} of {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} was not found at its location.
-          runbook: docs/operations/alerts.md#raftstoragecopymissing
+          summary: The database {{ $labels.job }}/{{ $labels.database }} uses {{ $value | humanizePercentage }} of its quota.
+          runbook: docs/operations/alerts.md#raftstoragequotanearlyused
 
       - alert: RaftStorageSiteBehind
         # Use the minimum, because a lagging node does not know the cluster's latest position.
         expr: min by (namespace, job, database) (raftstorage_site_behind_seconds) > 60
         for: 1m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: secondary-sites}
         annotations:
           summary: >-
             {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} is {{ $value | humanizeDuration }} behind its primary site.
@@ -370,7 +452,7 @@ groups:
       - alert: RaftStorageSiteUntold
         expr: max by (namespace, job, database) (raftstorage_site_untold) > 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: warning, feature: secondary-sites}
         annotations:
           summary: Cluster {{ $labels.job }}{{ with $labels.database }}/{{ . }}{{ end }} was promoted, but the old primary site is not fenced and may still accept writes.
           runbook: docs/operations/alerts.md#raftstoragesiteuntold
@@ -379,7 +461,7 @@ groups:
         # Use the minimum, because a lagging node may not know about the latest pass.
         expr: min by (namespace, job) (raftstorage_tier_offloader_age_seconds) > 1.5 * 86400
         for: 1h
-        labels: {severity: warning}
+        labels: {severity: warning, feature: blob-offloading}
         annotations:
           summary: The offloader of {{ $labels.job }} has not finished a pass for {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstorageoffloaderbehind
@@ -387,14 +469,14 @@ groups:
       - alert: RaftStorageBlobStoreUnreadable
         expr: max by (namespace, job, instance) (raftstorage_tier_unreadable) > 0
         for: 5m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: blob-offloading}
         annotations:
           summary: The node {{ $labels.instance }} cannot read the blob store.
           runbook: docs/operations/alerts.md#raftstorageblobstoreunreadable
 
       - alert: RaftStorageBlobMissing
         expr: sum by (namespace, job) (increase(raftstorage_tier_reads_total{result="missing"}[1h])) > 0
-        labels: {severity: critical}
+        labels: {severity: critical, feature: blob-offloading}
         annotations:
           summary: An offloaded blob of {{ $labels.job }} is missing from the blob store.
           runbook: docs/operations/alerts.md#raftstorageblobmissing
@@ -402,88 +484,7 @@ groups:
       - alert: RaftStorageBlobStoreHalted
         expr: max by (namespace, job) (raftstorage_tier_halted) > 0
         for: 5m
-        labels: {severity: critical}
+        labels: {severity: critical, feature: blob-offloading}
         annotations:
           summary: The blob store of {{ $labels.job }} is halted, because two clusters have used it.
           runbook: docs/operations/alerts.md#raftstorageblobstorehalted
-
-      - alert: RaftStorageUpkeepOverdue
-        # Use the minimum, because a lagging node may not know about the latest success.
-        expr: min by (namespace, job, task) (raftstorage_upkeep_overdue) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The {{ $labels.task }} job of {{ $labels.job }} is overdue.
-          runbook: docs/operations/alerts.md#raftstorageupkeepoverdue
-
-      - alert: RaftStorageUpkeepFails
-        expr: min by (namespace, job, task) (raftstorage_upkeep_failures) > 0
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: The {{ $labels.task }} job of {{ $labels.job }} keeps failing.
-          runbook: docs/operations/alerts.md#raftstorageupkeepfails
-
-      - alert: RaftStorageJobHeldBack
-        # A store with a retention period refuses deletions by design.
-        expr: >-
-          max by (namespace, job, database, task, cause) (
-            raftstorage_database_job_held_seconds{cause!="deletion_refused"}
-          )
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "The job {{ $labels.task }} of {{ $labels.job }}/{{ $labels.database }} is held back: {{ $labels.cause }}."
-          runbook: docs/operations/alerts.md#raftstoragejobheldback
-
-      - alert: RaftStorageUpkeepOptionsDiffer
-        expr: max by (namespace, job) (raftstorage_upkeep_settings_differ) > 0
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: The nodes of {{ $labels.job }} have different upkeep options.
-          runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
-
-      - alert: RaftStorageSnapshotsFail
-        expr: sum by (namespace, job, instance) (increase(raftstorage_node_snapshot_failures_total[1h])) > 5
-        labels: {severity: warning}
-        annotations:
-          summary: Snapshots fail repeatedly on {{ $labels.instance }}.
-          runbook: docs/operations/alerts.md#raftstoragesnapshotsfail
-
-      - alert: RaftStorageCertificateEnds
-        # Automatic renewal normally happens with a third of the lifetime left, so alert only below 20%.
-        expr: |
-          raftstorage_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-            and raftstorage_node_certificate_expiry_timestamp_seconds - time() < 0.2 * (
-              raftstorage_node_certificate_expiry_timestamp_seconds
-                - raftstorage_node_certificate_begin_timestamp_seconds)
-          or min by (namespace, job, client) (
-            raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-              and raftstorage_node_client_certificate_expiry_timestamp_seconds - time() < 0.2 * (
-                raftstorage_node_client_certificate_expiry_timestamp_seconds
-                  - raftstorage_node_client_certificate_begin_timestamp_seconds))
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: >-
-            The certificate of {{ if $labels.client }}the client {{ $labels.client }}{{ else }}{{ $labels.instance }},
-            or its CA certificate,{{ end }} expires in
-            {{ $value | humanizeDuration }}.
-          runbook: docs/operations/alerts.md#raftstoragecertificateends
-
-      - alert: RaftStorageClientCutOff
-        expr: raftstorage_client_cut_off > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: The application {{ $labels.instance }} cannot reach any node of {{ $labels.storage }}.
-          runbook: docs/operations/alerts.md#raftstorageclientcutoff
-
-      - alert: RaftStorageClientLeaderUnreachable
-        expr: raftstorage_client_leader_unreachable > 0 unless raftstorage_client_cut_off > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: The application {{ $labels.instance }} cannot reach a leader of {{ $labels.storage }}, and cannot commit.
-          runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable

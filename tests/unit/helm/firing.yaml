@@ -12,7 +12,7 @@ tests:
       - alertname: RaftStorageDown
         eval_time: 13m
         exp_alerts:
-          - exp_labels: {severity: critical, namespace: db, job: objects}
+          - exp_labels: {severity: critical, feature: core, namespace: db, job: objects}
             exp_annotations:
               summary: Prometheus cannot scrape any node of objects.
               runbook: docs/operations/alerts.md#raftstoragedown
@@ -29,18 +29,18 @@ tests:
       - alertname: RaftStorageDown
         eval_time: 5h
         exp_alerts:
-          - exp_labels: {severity: critical, namespace: db, job: objects}
+          - exp_labels: {severity: critical, feature: core, namespace: db, job: objects}
             exp_annotations: &objects
               summary: Prometheus cannot scrape any node of objects.
               runbook: docs/operations/alerts.md#raftstoragedown
-          - exp_labels: {severity: critical, namespace: db, job: former}
+          - exp_labels: {severity: critical, feature: core, namespace: db, job: former}
             exp_annotations:
               summary: Prometheus cannot scrape any node of former.
               runbook: docs/operations/alerts.md#raftstoragedown
       - alertname: RaftStorageDown
         eval_time: 23h
         exp_alerts:
-          - exp_labels: {severity: critical, namespace: db, job: objects}
+          - exp_labels: {severity: critical, feature: core, namespace: db, job: objects}
             exp_annotations: *objects
       - {alertname: RaftStorageDown, eval_time: 24h30m, exp_alerts: []}
 
@@ -60,7 +60,7 @@ tests:
       - alertname: RaftStorageNoLeader
         eval_time: 7m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: core, job: objects}
             exp_annotations:
               summary: Cluster objects has no leader, so nothing can be committed.
               runbook: docs/operations/alerts.md#raftstoragenoleader
@@ -69,14 +69,14 @@ tests:
       - alertname: RaftStorageNoSpareVoter
         eval_time: 21m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: core, job: objects}
             exp_annotations:
               summary: Cluster objects cannot commit if it loses another voter.
               runbook: docs/operations/alerts.md#raftstoragenosparevoter
       - alertname: RaftStorageMemberMissing
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, peer: "2"}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, peer: "2"}
             exp_annotations:
               summary: No node of objects can reach member 2.
               runbook: docs/operations/alerts.md#raftstoragemembermissing
@@ -112,7 +112,7 @@ tests:
       - alertname: RaftStorageDiskStalled
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: critical, job: disks, instance: b}
+          - exp_labels: {severity: critical, feature: cluster, job: disks, instance: b}
             exp_annotations:
               summary: No log write has completed on b for 1m 10s.
               runbook: docs/operations/alerts.md#raftstoragediskstalled
@@ -129,7 +129,7 @@ tests:
       - alertname: RaftStorageNoSpareVoter
         eval_time: 21m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: core, job: objects}
             exp_annotations:
               summary: Cluster objects cannot commit if it loses another voter.
               runbook: docs/operations/alerts.md#raftstoragenosparevoter
@@ -149,7 +149,7 @@ tests:
       - alertname: RaftStorageMemberLags
         eval_time: 15m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, peer: "2"}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, peer: "2"}
             exp_annotations:
               summary: Member 2 of objects is 15m 0s behind.
               runbook: docs/operations/alerts.md#raftstoragememberlags
@@ -163,7 +163,7 @@ tests:
       - alertname: RaftStorageNodeRestarts
         eval_time: 27m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, instance: a}
             exp_annotations:
               summary: Node a started 4 times within an hour without a clean stop.
               runbook: docs/operations/alerts.md#raftstoragenoderestarts
@@ -179,14 +179,14 @@ tests:
       - alertname: RaftStorageNodeRestarts
         eval_time: 45m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, instance: a}
             exp_annotations:
               summary: Node a started 4 times within an hour without a clean stop.
               runbook: docs/operations/alerts.md#raftstoragenoderestarts
       - alertname: RaftStorageElections
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: cluster, job: objects}
             exp_annotations:
               summary: The leader of objects changes frequently.
               runbook: docs/operations/alerts.md#raftstorageelections
@@ -204,25 +204,25 @@ tests:
       - alertname: RaftStorageDiskFills
         eval_time: 50m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: b}
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: b}
             exp_annotations:
               summary: The disk of b is nearly full, or will be within a day.
               runbook: docs/operations/alerts.md#raftstoragediskfills
       - alertname: RaftStorageDiskFills
         eval_time: 90m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: a}
             exp_annotations:
               summary: The disk of a is nearly full, or will be within a day.
               runbook: docs/operations/alerts.md#raftstoragediskfills
-          - exp_labels: {severity: warning, job: objects, instance: b}
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: b}
             exp_annotations:
               summary: The disk of b is nearly full, or will be within a day.
               runbook: docs/operations/alerts.md#raftstoragediskfills
       - alertname: RaftStorageDiskFull
         eval_time: 105m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects, instance: a}
+          - exp_labels: {severity: critical, feature: core, job: objects, instance: a}
             exp_annotations:
               summary: The disk of a is full, and the node rejects commits if it is the leader.
               runbook: docs/operations/alerts.md#raftstoragediskfull
@@ -238,7 +238,7 @@ tests:
       - alertname: RaftStorageQuotaNearlyUsed
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, database: shop}
+          - exp_labels: {severity: warning, feature: hosting, job: objects, database: shop}
             exp_annotations:
               summary: The database objects/shop uses 95% of its quota.
               runbook: docs/operations/alerts.md#raftstoragequotanearlyused
@@ -263,42 +263,42 @@ tests:
       - alertname: RaftStorageDiskSlow
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: performance, job: objects, instance: a}
             exp_annotations:
               summary: Log writes on a take 500ms on average.
               runbook: docs/operations/alerts.md#raftstoragediskslow
       - alertname: RaftStorageNodeHeldUp
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: performance, job: objects, instance: a}
             exp_annotations:
               summary: The event loop of node a stalls for up to 2s.
               runbook: docs/operations/alerts.md#raftstoragenodeheldup
       - alertname: RaftStorageClocksDisagree
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: b}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, instance: b}
             exp_annotations:
               summary: No majority of the voters agrees with the clock of b.
               runbook: docs/operations/alerts.md#raftstorageclocksdisagree
       - alertname: RaftStorageClockWrong
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: b}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, instance: b}
             exp_annotations:
               summary: The clock of b is off by 2m 0s.
               runbook: docs/operations/alerts.md#raftstorageclockwrong
       - alertname: RaftStorageOverloaded
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: performance, job: objects}
             exp_annotations:
               summary: The nodes of objects are overloaded and reject more than 10% of requests.
               runbook: docs/operations/alerts.md#raftstorageoverloaded
       - alertname: RaftStorageCommitsSlow
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: performance, job: objects}
             exp_annotations:
               summary: The median commit latency of objects is 1.5s.
               runbook: docs/operations/alerts.md#raftstoragecommitsslow
@@ -314,7 +314,7 @@ tests:
       - alertname: RaftStorageConflicts
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: performance, job: objects}
             exp_annotations:
               summary: More than a third of the transactions on objects have conflicts.
               runbook: docs/operations/alerts.md#raftstorageconflicts
@@ -322,7 +322,7 @@ tests:
       - alertname: RaftStorageClientHangs
         eval_time: 35m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: performance, job: objects}
             exp_annotations:
               summary: Clients of objects leave transactions unfinished, which blocks other clients.
               runbook: docs/operations/alerts.md#raftstorageclienthangs
@@ -363,7 +363,7 @@ tests:
       - alertname: RaftStoragePackStalls
         eval_time: 200m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, instance: a}
             exp_annotations:
               summary: The pack on a is making no progress.
               runbook: docs/operations/alerts.md#raftstoragepackstalls
@@ -371,81 +371,81 @@ tests:
       - alertname: RaftStorageCopyOld
         eval_time: 100m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: nightly}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: nightly}
             exp_annotations:
               summary: The backup or secondary site nightly of objects is 1d 13h 30m 0s old.
               runbook: docs/operations/alerts.md#raftstoragecopyold
       - alertname: RaftStorageCopyNotRestored
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: nightly}
+          - exp_labels: {severity: warning, feature: core, job: objects, copy: nightly}
             exp_annotations:
               summary: The last test restore of backup nightly of objects failed.
               runbook: docs/operations/alerts.md#raftstoragecopynotrestored
       - alertname: RaftStorageCopyNotTried
         eval_time: 3h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: nightly}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: nightly}
             exp_annotations:
               summary: Backup nightly of objects has had no test restore for two weeks.
               runbook: docs/operations/alerts.md#raftstoragecopynottried
       - alertname: RaftStorageCopyIncomplete
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: nightly}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: nightly}
             exp_annotations:
               summary: A pack of objects did not wait for the backup or secondary site nightly, whose history now has a gap.
               runbook: docs/operations/alerts.md#raftstoragecopyincomplete
       - alertname: RaftStorageCopyMissing
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: nightly}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: nightly}
             exp_annotations:
               summary: The backup nightly of objects was not found at its location.
               runbook: docs/operations/alerts.md#raftstoragecopymissing
-          - exp_labels: {severity: warning, job: objects, copy: nightly, database: shop}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: nightly, database: shop}
             exp_annotations:
               summary: The backup nightly of objects/shop was not found at its location.
               runbook: docs/operations/alerts.md#raftstoragecopymissing
       - alertname: RaftStorageSiteUntold
         eval_time: 10m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: secondary-sites, job: objects}
             exp_annotations:
               summary: Cluster objects was promoted, but the old primary site is not fenced and may still accept writes.
               runbook: docs/operations/alerts.md#raftstoragesiteuntold
       - alertname: RaftStorageSiteBehind
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: secondary-sites, job: objects}
             exp_annotations:
               summary: objects is 1h 0m 0s behind its primary site.
               runbook: docs/operations/alerts.md#raftstoragesitebehind
       - alertname: RaftStorageSnapshotsFail
         eval_time: 2h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, instance: a}
+          - exp_labels: {severity: warning, feature: cluster, job: objects, instance: a}
             exp_annotations:
               summary: Snapshots fail repeatedly on a.
               runbook: docs/operations/alerts.md#raftstoragesnapshotsfail
       - alertname: RaftStorageCertificateEnds
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, instance: a}
+          - exp_labels: {severity: warning, feature: core, instance: a}
             exp_annotations:
               summary: The certificate of a, or its CA certificate, expires in 9d 23h 0m 0s.
               runbook: docs/operations/alerts.md#raftstoragecertificateends
       - alertname: RaftStorageClientCutOff
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: critical, job: shop, instance: x, storage: main}
+          - exp_labels: {severity: critical, feature: core, job: shop, instance: x, storage: main}
             exp_annotations:
               summary: The application x cannot reach any node of main.
               runbook: docs/operations/alerts.md#raftstorageclientcutoff
       - alertname: RaftStorageClientLeaderUnreachable
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: critical, job: shop, instance: y, storage: main}
+          - exp_labels: {severity: critical, feature: core, job: shop, instance: y, storage: main}
             exp_annotations:
               summary: The application y cannot reach a leader of main, and cannot commit.
               runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable
@@ -464,7 +464,7 @@ tests:
       - alertname: RaftStorageOffloaderBehind
         eval_time: 100m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: blob-offloading, job: objects}
             exp_annotations:
               summary: The offloader of objects has not finished a pass for 1d 13h 30m 0s.
               runbook: docs/operations/alerts.md#raftstorageoffloaderbehind
@@ -472,7 +472,7 @@ tests:
       - alertname: RaftStorageBlobStoreUnreadable
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects, instance: a}
+          - exp_labels: {severity: critical, feature: blob-offloading, job: objects, instance: a}
             exp_annotations:
               summary: The node a cannot read the blob store.
               runbook: docs/operations/alerts.md#raftstorageblobstoreunreadable
@@ -480,14 +480,14 @@ tests:
       - alertname: RaftStorageBlobMissing
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: blob-offloading, job: objects}
             exp_annotations:
               summary: An offloaded blob of objects is missing from the blob store.
               runbook: docs/operations/alerts.md#raftstorageblobmissing
       - alertname: RaftStorageBlobStoreHalted
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: blob-offloading, job: objects}
             exp_annotations:
               summary: The blob store of objects is halted, because two clusters have used it.
               runbook: docs/operations/alerts.md#raftstorageblobstorehalted
@@ -505,7 +505,7 @@ tests:
       - alertname: RaftStorageUpkeepOverdue
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, task: backup}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, task: backup}
             exp_annotations:
               summary: The backup job of objects is overdue.
               runbook: docs/operations/alerts.md#raftstorageupkeepoverdue
@@ -513,7 +513,7 @@ tests:
       - alertname: RaftStorageUpkeepFails
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, task: backup}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, task: backup}
             exp_annotations:
               summary: The backup job of objects keeps failing.
               runbook: docs/operations/alerts.md#raftstorageupkeepfails
@@ -521,7 +521,7 @@ tests:
       - alertname: RaftStorageUpkeepOptionsDiffer
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects}
             exp_annotations:
               summary: The nodes of objects have different upkeep options.
               runbook: docs/operations/alerts.md#raftstorageupkeepoptionsdiffer
@@ -541,14 +541,14 @@ tests:
       - alertname: RaftStorageNoBackup
         eval_time: 125m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, database: shop}
+          - exp_labels: {severity: warning, feature: core, job: objects, database: shop}
             exp_annotations:
               summary: The database objects/shop has data, but no backup of it has succeeded.
               runbook: docs/operations/alerts.md#raftstoragenobackup
       - alertname: RaftStorageCopyOverdue
         eval_time: 14m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, database: blog, copy: s3}
+          - exp_labels: {severity: warning, feature: core, job: objects, database: blog, copy: s3}
             exp_annotations:
               summary: The backup s3 of objects/blog has stopped or keeps failing.
               runbook: docs/operations/alerts.md#raftstoragecopyoverdue
@@ -567,7 +567,7 @@ tests:
       - alertname: RaftStorageAwaitsRestore
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects}
+          - exp_labels: {severity: critical, feature: backup, job: objects}
             exp_annotations:
               summary: Cluster objects refuses applications until it has been restored from a backup.
               runbook: docs/operations/alerts.md#raftstorageawaitsrestore
@@ -588,7 +588,7 @@ tests:
       - alertname: RaftStorageCommitsRefused
         eval_time: 16m
         exp_alerts:
-          - exp_labels: {severity: critical, job: objects, database: "1", reason: fenced}
+          - exp_labels: {severity: critical, feature: cluster, job: objects, database: "1", reason: fenced}
             exp_annotations:
               summary: The database objects/1 refuses commits (fenced).
               runbook: docs/operations/alerts.md#raftstoragecommitsrefused
@@ -603,7 +603,7 @@ tests:
       - alertname: RaftStorageJobNeverSucceeded
         eval_time: 125m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, task: offload}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, task: offload}
             exp_annotations:
               summary: The offload job of objects has never succeeded.
               runbook: docs/operations/alerts.md#raftstoragejobneversucceeded
@@ -618,7 +618,7 @@ tests:
       - alertname: RaftStorageJobFails
         eval_time: 65m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, task: verify}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, task: verify}
             exp_annotations:
               summary: The verify job of objects has found a problem, or is late.
               runbook: docs/operations/alerts.md#raftstoragejobfails
@@ -634,7 +634,7 @@ tests:
       - alertname: RaftStorageCertificateEnds
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, client: shop}
+          - exp_labels: {severity: warning, feature: core, job: objects, client: shop}
             exp_annotations:
               summary: The certificate of the client shop expires in 9d 23h 0m 0s.
               runbook: docs/operations/alerts.md#raftstoragecertificateends
@@ -649,7 +649,7 @@ tests:
       - alertname: RaftStorageJobHeldBack
         eval_time: 65m
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, database: shop, task: pack, cause: wrong_period}
+          - exp_labels: {severity: warning, feature: upkeep, job: objects, database: shop, task: pack, cause: wrong_period}
             exp_annotations:
               summary: "The job pack of objects/shop is held back: wrong_period."
               runbook: docs/operations/alerts.md#raftstoragejobheldback

@@ -40,13 +40,31 @@ def test_each_alert_is_tested() -> None:
     assert set(tried) == set(ALERTS)
 
 
-def test_the_manual_documents_each_alert() -> None:
-    assert re.findall(r"^## (.+)$", PAGE.read_text(), re.MULTILINE) == list(ALERTS)
+def test_the_manual_documents_each_alert_under_its_feature() -> None:
+    documented = [
+        (name, section.partition("\n")[0].lower().replace(" ", "-"))
+        for section in PAGE.read_text().split("\n## ")[1:]
+        for name in re.findall(r"^### (.+)$", section, re.MULTILINE)
+    ]
+    assert documented == [(name, rule["labels"]["feature"]) for name, rule in ALERTS.items()]
+
+
+@pytest.mark.parametrize(
+    ("metric", "feature"),
+    [
+        ("raftstorage_tier_", "blob-offloading"),
+        ("raftstorage_site_", "secondary-sites"),
+        ("raftstorage_database_quota_", "hosting"),
+    ],
+)
+def test_an_optional_part_labels_exactly_the_alerts_on_its_metrics(metric: str, feature: str) -> None:
+    labelled = {name for name, rule in ALERTS.items() if rule["labels"]["feature"] == feature}
+    assert labelled and labelled == {name for name, rule in ALERTS.items() if metric in rule["expr"]}
 
 
 @pytest.mark.parametrize("name", ALERTS)
 def test_each_alert_links_to_a_runbook_with_the_same_severity(name: str) -> None:
     rule = ALERTS[name]
     assert rule["annotations"]["runbook"] == f"docs/operations/alerts.md#{name.lower()}"
-    section = PAGE.read_text().split(f"## {name}\n")[1].split("\n## ")[0]
+    section = PAGE.read_text().split(f"### {name}\n")[1]
     assert section.startswith(f"\n*{rule['labels']['severity']}, "), "the manual gives a different severity"

@@ -16,7 +16,7 @@ tests:
       - alertname: RaftStorageCopyNotTried
         eval_time: 16d
         exp_alerts:
-          - exp_labels: {severity: warning, job: objects, copy: never}
+          - exp_labels: {severity: warning, feature: backup, job: objects, copy: never}
             exp_annotations:
               summary: Backup never of objects has had no test restore for two weeks.
               runbook: docs/operations/alerts.md#raftstoragecopynottried
