@@ -125,10 +125,12 @@ def prepare_source(base: Path, objects: int) -> Path:
 # ---- the variants: each starts its servers, and yields its steps ---------------------------------------------
 
 
-class _Cluster(LocalCluster):
-    def __init__(self, directory: Path, python: str) -> None:
+class ReleaseCluster(LocalCluster):
+    """Three nodes of the release that the interpreter `python` has installed."""
+
+    def __init__(self, directory: Path, python: str, **options: str) -> None:
         self._python = python
-        super().__init__(3, directory, start_timeout=120)
+        super().__init__(3, directory, start_timeout=120, options=options)
 
     def python(self, i: int) -> str:
         return self._python
@@ -143,7 +145,7 @@ class _Cluster(LocalCluster):
 
 def raftstorage_steps(python: str, source: Path, work: Path) -> Iterator[Step]:
     tool = [python, "-m", "raftstorage.ops.cli"]
-    with _Cluster(work / "cluster", python) as cluster:
+    with ReleaseCluster(work / "cluster", python) as cluster:
         where = cluster.addresses
         subprocess.run(
             [*tool, "database", "create", "other", "--database", where], check=True, capture_output=True
