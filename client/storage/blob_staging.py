@@ -159,9 +159,11 @@ class BlobCopier:
 
     If `source` has a method `blob_of(record)`, that method opens a record's blob, or returns None to copy the
     record without a blob. Small blobs are uploaded concurrently, so that the nodes can sync them together.
+    `before_large_upload` is called before a blob whose upload blocks, possibly for a long time.
     """
 
-    def __init__(self, cluster: Cluster, source: Any) -> None:
+    def __init__(self, cluster: Cluster, source: Any, before_large_upload: Callable[[], object] = tuple) -> None:
+        self._before_large_upload = before_large_upload
         self._cluster = cluster
         self._blob_of: Callable[[Any], Any] = getattr(source, "blob_of", None) or BlobReader(source).open_blob
         self._small: deque[SmallUpload] = deque()
@@ -181,6 +183,7 @@ class BlobCopier:
         with file:
             require_blob_support(self._cluster)
             if os.fstat(file.fileno()).st_size > BLOB_CHUNK_BYTES:
+                self._before_large_upload()
                 blob, small = upload(self._cluster, file.fileno(), restored=True), None
             else:
                 small = self._start_small_upload(file.read(BLOB_CHUNK_BYTES))

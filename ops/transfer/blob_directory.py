@@ -26,15 +26,16 @@ class SourceBlobDirectory:
         self._is_bushy = layout == BUSHY
         self._list_objects = lru_cache(MAX_CACHED_LISTINGS)(self._read_listing)
 
-    def get_path(self, oid: bytes, tid: bytes) -> Path:
-        return Path(self._helper.getBlobFilename(oid, tid))
+    def get_path(self, oid: bytes, tid: bytes) -> str:
+        """Return the path of a revision's file. A `Path` would cost more than opening the file."""
+        return str(self._helper.getBlobFilename(oid, tid))
 
     def has_file(self, oid: bytes, tid: bytes) -> bool:
         """Return whether a revision has a blob file. Raises OSError if that cannot be determined."""
         if self._is_bushy and not self._list_objects(oid[:7]) >> oid[7] & 1:
             return False
         try:
-            self.get_path(oid, tid).stat()  # `exists` hides some errors, and all errors since Python 3.14
+            os.stat(self.get_path(oid, tid))  # noqa: PTH116 - `exists` would hide errors
         except FileNotFoundError:
             return False
         return True

@@ -297,7 +297,7 @@ class _Comparison:
         if left.open_blob is None or right.open_blob is None:
             self._counts.blobs_unseen += 1
             return
-        mine, theirs = left.blob_of(record), right.blob_of(other)
+        mine, theirs = left.read_blob_of(record), right.read_blob_of(other)
         if mine is None and theirs is None:
             self._counts.blobs_missing += 1
             return

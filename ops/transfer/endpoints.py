@@ -15,18 +15,21 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from io import StringIO
+from io import BytesIO, StringIO
 from pathlib import Path
 from typing import Any, Self
 
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
+from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.cluster.calls.blobs import crc32c
 from raftstorage.client.cluster.calls.filling import require_complete
 from raftstorage.client.cluster.calls.times import copy_periods, read_storage_periods
+from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.blob_staging import OpenBlob, blob_opener, is_blob_record, may_have_blob
 from raftstorage.client.storage.commit.gaps import end_copy
 from raftstorage.client.storage.commit.tpc import as_bytes, extension_bytes
@@ -37,7 +40,8 @@ from raftstorage.ops.connect.ancestry import may_have_collected, read_position
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
-from raftstorage.proto import MAX_METADATA_BYTES
+from raftstorage.proto import BLOB_CHUNK_BYTES, MAX_METADATA_BYTES
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.extras import missing_extra_message
@@ -187,6 +191,10 @@ class Endpoint:
         except POSKeyError:
             return None
 
+    def read_blob_of(self, record: Any) -> Any:
+        """Like `blob_of`, for a caller that only reads: the result need not have a file descriptor."""
+        return self.blob_of(record)
+
     def stores_blob_of(self, record: Any) -> bool:
         """Return whether the storage has a blob's data for one of its records."""
         return record.blob is not None if hasattr(record, "blob") else self.can_open_blob(record.oid, record.tid)
@@ -271,7 +279,7 @@ class FileEndpoint(Endpoint):
 
     def _open(self, oid: bytes, tid: bytes) -> Any:
         try:
-            return self._blobs.get_path(oid, tid).open("rb")
+            return open(self._blobs.get_path(oid, tid), "rb")  # noqa: PTH123
         except FileNotFoundError:
             raise POSKeyError(oid) from None
 
@@ -346,7 +354,7 @@ class Target(Endpoint):
         self.storage.tpc_begin(transaction, transaction.tid, transaction.status)
         try:
             for record in last_records(transaction).values():
-                blob = source.blob_of(record)
+                blob = source.read_blob_of(record)
                 if blob is None:
                     self._restore(self.storage.restore, record, "", transaction)
                 else:
@@ -576,6 +584,16 @@ class ClusterEndpoint(Target):
         last = self.last_tid() if stop is None else min(stop, self.last_tid())
         # A copy that a pack has overtaken reads on to `consistent_tid`.
         return TransactionReader(self.storage.cluster, last, on_pack="continue").transactions(start, last)
+
+    def read_blob_of(self, record: Any) -> Any:
+        """Fetch a small blob into memory, because its file in the cache would cost more than the request."""
+        if (blob := record.blob) is not None and blob.size <= BLOB_CHUNK_BYTES:
+            request = pb.LoadBlob(oid=record.oid, serial=record.tid, max_bytes=blob.size, at_least=record.tid)
+            with zodb_errors(), suppress(RequestRefused):
+                data = self.storage.cluster.read(Call("load_blob", request), record.tid).blob_data.data
+                if (len(data), crc32c(data)) == (blob.size, blob.crc32c):
+                    return BytesIO(data)
+        return self.blob_of(record)  # a download tries the other replicas, and explains a failure
 
     def position(self) -> Position:
         with zodb_errors():

@@ -34,6 +34,8 @@ from .tpc import MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS, build_header
 
 WINDOW_TRANSACTIONS = 64
 WINDOW_BYTES = 8 << 20
+#: A full window is refilled once it has drained to this share.
+REFILL_SHARE = 0.5
 RETRY_SECONDS = 0.1
 #: An overloaded leader is not retried if less than this time would remain before the deadline.
 MIN_RESPONSE_SECONDS = 0.5
@@ -73,8 +75,9 @@ def restore_all(
     # parts, and the nodes would refuse it.
     cluster.supports_level(PARTS_LEVEL)
     window: deque[_PendingRestore] = deque()
-    blobs = BlobCopier(cluster, other)
-    sender = _Sender(cluster, window, blobs.unused)
+    # The uploads of unsent transactions could expire during a long upload.
+    blobs = BlobCopier(cluster, other, lambda: sender.send_new())
+    sender: _Sender = _Sender(cluster, window, blobs.unused)
     done = volume = 0
     last = b""
     may_be_in_gap = True  # an interrupted copy may have left a gap open
@@ -105,10 +108,11 @@ def restore_all(
                     finish_oldest()
                 record_open_gap(cluster, restore.tid)
             may_be_in_gap = is_packed
-            window.append(restore)
-            sender.send_new()
-            while not sender.has_capacity():
-                finish_oldest()
+            sender.add(restore)
+            if not sender.has_capacity():
+                # Send in bursts, which the nodes replicate and sync together. By then, most uploads have ended.
+                while not sender.has_capacity(share=REFILL_SHARE):
+                    finish_oldest()
         while window:
             finish_oldest()
         if last:
@@ -136,9 +140,13 @@ class _Sender:
         self._bytes = 0
         self._random = random.Random()
 
-    def has_capacity(self) -> bool:
-        window = self._window
-        return not window or (len(window) < WINDOW_TRANSACTIONS and sum(one.size for one in window) < WINDOW_BYTES)
+    def add(self, pending: _PendingRestore) -> None:
+        self._window.append(pending)
+        self._bytes += pending.size
+
+    def has_capacity(self, share: float = 1.0) -> bool:
+        """Return whether less than `share` of the window is in use."""
+        return len(self._window) < share * WINDOW_TRANSACTIONS and self._bytes < share * WINDOW_BYTES
 
     def send_new(self) -> None:
         while self._address and self._sent < (len(self._window) if self._steady else min(1, len(self._window))):
@@ -180,6 +188,7 @@ class _Sender:
             if event is not None and event.HasField("committed"):
                 self._window.popleft()
                 self._sent -= 1
+                self._bytes -= first.size
                 self._steady = True
                 return first
             if event is not None and event.failure.reason not in LEADER_RETRY_REASONS:

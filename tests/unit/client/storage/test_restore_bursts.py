@@ -1,0 +1,51 @@
+"""A copy overlaps the uploads of many transactions, and holds no transaction back during a long upload."""
+
+from contextlib import closing
+
+import pytest
+import ZODB
+from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.calls.blobs import SmallUpload
+from raftstorage.client.storage import blob_staging
+from raftstorage.client.storage.commit import restore
+from ZODB.blob import Blob
+from ZODB.FileStorage import FileStorage
+
+pytestmark = pytest.mark.integration
+
+WINDOW = 8
+
+
+@pytest.fixture
+def copy_blobs(tmp_path, monkeypatch):
+    """Return a function that copies one transaction for each blob."""
+    monkeypatch.setattr(restore, "WINDOW_TRANSACTIONS", WINDOW)
+
+    def copy(blobs):
+        source = FileStorage(str(tmp_path / "Data.fs"), blob_dir=str(tmp_path / "blobs"))
+        target = ClientStorage(f"embedded:{tmp_path}/target", blob_dir=tmp_path / "cache")
+        with closing(ZODB.DB(source)) as db, closing(target):
+            for number, data in enumerate(blobs):
+                with db.transaction() as connection:
+                    connection.root()[number] = Blob(data)
+            target.copyTransactionsFrom(source)
+            assert target.lastTransaction() == source.lastTransaction()
+
+    return copy
+
+
+def test_half_a_window_of_uploads_starts_before_one_is_awaited(copy_blobs, monkeypatch):
+    events, start, wait = [], SmallUpload.__init__, SmallUpload.wait
+    monkeypatch.setattr(SmallUpload, "__init__", lambda *given: (events.append("s"), start(*given))[1])
+    monkeypatch.setattr(SmallUpload, "wait", lambda upload: (events.append(" "), wait(upload)))
+    copy_blobs([b"small"] * 4 * WINDOW)
+    *bursts, _rest = "".join(events).split()
+    assert min(map(len, bursts)) >= WINDOW // 2
+
+
+def test_earlier_transactions_are_sent_before_a_large_upload(copy_blobs, monkeypatch):
+    awaited, wait, upload, found = set(), SmallUpload.wait, blob_staging.upload, []
+    monkeypatch.setattr(SmallUpload, "wait", lambda small: (awaited.add(small), wait(small)))
+    monkeypatch.setattr(blob_staging, "upload", lambda *a, **k: (found.append(len(awaited)), upload(*a, **k))[1])
+    copy_blobs([b"small"] * (WINDOW + 1) + [bytes(blob_staging.BLOB_CHUNK_BYTES + 1)])
+    assert found == [WINDOW + 1]
