@@ -50,12 +50,7 @@ from raftstorage.node.rpc.tls import SECURITY
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto import raft_pb2_grpc
-from raftstorage.proto.transport.channels import (
-    ACCESS_DENIED_CODES,
-    EXCHANGE_METHOD,
-    explain_connect_error,
-    open_stream,
-)
+from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, EXCHANGE_METHOD, open_stream
 from raftstorage.proto.transport.dialing import record_ip_hint
 
 log = logging.getLogger(__name__)
@@ -426,11 +421,10 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
                 raise EOFError
         except grpc.aio.AioRpcError as error:
             kind = refusal_kind(error)
-            detailed = await explain_connect_error(error, dialer.address, SECURITY.get().access)
             self._record_dial_failure(
-                dialer, f"{detailed.code().name}: {detailed.details()}", kind, refused_us=bool(kind)
+                dialer, f"{error.code().name}: {error.details()}", kind, refused_us=bool(kind)
             )
-            return not kind and detailed.code() not in ACCESS_DENIED_CODES
+            return not kind and error.code() not in ACCESS_DENIED_CODES
         except HelloRefused as refused:
             self._record_dial_failure(dialer, str(refused), refused.kind)
             return False

@@ -23,7 +23,7 @@ from rich.table import Table
 
 #: The pause between two searches for the leader. It doubles within these bounds.
 POLL_SECONDS, MAX_POLL_SECONDS = 0.2, 0.8
-#: How long a search waits for silent nodes before it goes on with the others.
+#: How long a search waits for silent nodes before it continues with the others.
 SILENT_NODE_SECONDS = 2.0
 #: The first time limit of a read, after which it is repeated on a new connection. The limit doubles each time that
 #: it has passed, so that a slow leader can use the whole timeout of the command.

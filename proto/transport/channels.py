@@ -528,8 +528,3 @@ def _format_ip(sockaddr: tuple[Any, ...]) -> str:
     """Return the IP address of `sockaddr`, including the scope id of an interface-specific IPv6 address."""
     scope = sockaddr[3] if len(sockaddr) > 3 else 0
     return f"{sockaddr[0]}%25{scope}" if scope else str(sockaddr[0])
-
-
-async def explain_connect_error(error: grpc.aio.AioRpcError, *_: object) -> grpc.aio.AioRpcError:
-    """Return `error`, which already has its cause."""
-    return error

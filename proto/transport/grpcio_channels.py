@@ -1,8 +1,8 @@
 """A grpcio channel that is confined to one connection, which the dialer has opened.
 
-grpcio normally connects by itself, and reconnects without notice. Behind a load balancer, its next connection may
-reach another node. So the channel's target is a local socket that accepts one connection, whose bytes are copied
-to and from the dialer's socket. TLS, HTTP/2 and gRPC are grpcio's, end to end.
+grpcio normally opens its own connections, and reconnects without notice. Behind a load balancer, its next
+connection may reach another node. So the channel's target is a local socket that accepts one connection, whose
+bytes are copied to and from the dialer's socket. TLS, HTTP/2 and gRPC are grpcio's, end to end.
 
 The calls block in native threads. `grpc.aio` has one poller for all event loops of a process, which works neither
 with short-lived loops in several threads nor with gevent.

@@ -27,7 +27,7 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
-#: Children use a catalog after their parent has, and the parent goes on using it.
+#: Children use a catalog after their parent has, and the parent continues to use it.
 FORK = """
 import os, sys
 from raftstorage.client.cluster.catalog import Catalog
