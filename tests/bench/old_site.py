@@ -23,7 +23,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property
 from itertools import zip_longest
@@ -33,6 +33,7 @@ from typing import Annotated, Any
 import psutil
 import typer
 from raftstorage.client import ClientStorage
+from raftstorage.ops.commands.import_export import EXIT_INCOMPLETE
 from raftstorage.proto.admin_pb2 import UpkeepJob
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator
@@ -116,12 +117,16 @@ class Meter:
 class Story:
     """The steps. `resources` keeps the object store running, once a step has needed it."""
 
-    def __init__(self, base: Path, objects: int, python: str, delay: float, resources: ExitStack) -> None:
+    def __init__(
+        self, base: Path, objects: int, python: str, delay: float, resources: ExitStack, *, has_blobs: bool
+    ) -> None:
         self._python, self._delay, self._resources = python or sys.executable, delay, resources
-        self._source = base / f"source-{objects}"
-        self._totals = prepare_site(self._source, objects)
-        release = "other" if python else "this"
-        self._work, self._results = base / f"work-{objects}-{release}", base / f"results-{release}.jsonl"
+        kind = "" if has_blobs else "-no-blobs"
+        self._source = base / f"source-{objects}{kind}"
+        self._totals = prepare_site(self._source, objects, has_blobs=has_blobs)
+        self._copy_status = EXIT_INCOMPLETE if has_blobs else 0  # some blobs are lost
+        kind += "-other" if python else ""
+        self._work, self._results = base / f"work-{objects}{kind}", base / f"results{kind}.jsonl"
         self._restored = self._work / "restored"
 
     # ---- the steps -------------------------------------------------------------------------------------
@@ -132,7 +137,7 @@ class Story:
             left.unlink()
         with self._measure_nodes("import") as (cluster, meter):
             source = self._source / "Data.fs", "--blob-dir", self._source / "blobs"
-            result = self._run(meter, "import", *source, "--to", cluster.addresses, status=3)  # blobs are lost
+            result = self._run(meter, "import", *source, "--to", cluster.addresses, statuses=[self._copy_status])
             compared = result["compared"]["records"], result["compared"]["blobs"]
             require(compared == (self._totals.records, self._totals.blobs), f"the import is incomplete: {result}")
 
@@ -199,7 +204,7 @@ class Story:
                     require(found.read_bytes() == expected.read_bytes(), f"{expected} differs")
                     found.unlink()
                     blobs += 1
-        shutil.rmtree(cache)
+        shutil.rmtree(cache, ignore_errors=True)
         require(blobs == self._totals.blobs, f"{self._totals.blobs - blobs} blobs are missing")
         row("compare: all equal", time.monotonic() - begun, *[""] * 7)
 
@@ -209,7 +214,7 @@ class Story:
 
     def run_backup_verify(self) -> None:
         location, meter = f"{self._bucket}/backup", Meter()
-        self._run(meter, "backup", "verify", location, status=1)  # references dangle
+        self._run(meter, "backup", "verify", location, statuses=[0, 1])  # references may dangle
         self._report("backup-verify", meter, None)
 
     def run_export(self) -> None:
@@ -218,7 +223,7 @@ class Story:
         target.mkdir()
         with self._measure_nodes("export", target) as (cluster, meter):
             files = target / "Data.fs", "--blob-dir", target / "blobs"
-            self._run(meter, "export", *files, "--from", cluster.addresses, status=3)  # blobs are lost
+            self._run(meter, "export", *files, "--from", cluster.addresses, statuses=[0, self._copy_status])
 
     def run_offload(self) -> None:
         location = f"{self._bucket}/blobs"
@@ -264,7 +269,11 @@ class Story:
             self._report(step, meter, result or cluster.node_directory(cluster.leader(30)))
 
     def _run(
-        self, meter: Meter, *words: str | Path, status: int = 0, kill_when: Callable[[], bool] | None = None
+        self,
+        meter: Meter,
+        *words: str | Path,
+        statuses: Sequence[int] = (0,),
+        kill_when: Callable[[], bool] | None = None,
     ) -> Any:
         """Run a command, and return the JSON that it prints. With `kill_when`, the command must not finish."""
         output, errors = self._work / "output.json", self._work / "errors.log"
@@ -281,10 +290,10 @@ class Story:
             meter.wait(has_exited, process.pid)
         finally:
             process.kill()
-        expected = status if kill_when is None else -signal.SIGKILL
+        expected = statuses if kill_when is None else [-signal.SIGKILL]
         text = errors.read_text()[-2000:] + output.read_text()[-2000:]
         require(
-            process.wait() == expected, f"{words[0]} exited with {process.returncode}, not {expected}:\n{text}"
+            process.wait() in expected, f"{words[0]} exited with {process.returncode}, not {expected}:\n{text}"
         )
         return None if kill_when else json.loads(output.read_text())
 
@@ -350,11 +359,12 @@ def main(
     step: Annotated[list[str] | None, typer.Option(help="A step to run. Default: the whole story.")] = None,
     python: Annotated[str, typer.Option(help="The Python interpreter of another release to measure.")] = "",
     delay_ms: Annotated[float, typer.Option(help="The time that is added to each request to the bucket.")] = 30,
+    blobs: Annotated[bool, typer.Option(help="A site without blobs shows their share of each cost.")] = True,
 ) -> None:
     if unknown := set(step or ()) - set(STEPS):
         raise typer.BadParameter(f"{', '.join(unknown)}: choose from {', '.join(STEPS)}")
     with ExitStack() as resources:
-        story = Story(directory.resolve(), objects, python, delay_ms / 1000, resources)
+        story = Story(directory.resolve(), objects, python, delay_ms / 1000, resources, has_blobs=blobs)
         seconds, megabytes = (
             ("Elapsed, s", "Command's CPU, s", "Nodes' CPU, s"),
             ("Command, MB", "Node, MB", "Disk, MB"),

@@ -61,7 +61,7 @@ def pickle_link(key: int, oid: int, class_name: bytes = _MAPPING_CLASS) -> bytes
 
 
 class _SiteWriter:
-    def __init__(self, file: BinaryIO, blob_dir: Path, objects: int) -> None:
+    def __init__(self, file: BinaryIO, blob_dir: Path | None, objects: int) -> None:
         self._file = file
         self._blob_dir = blob_dir
         self._documents = objects // OBJECTS_PER_DOCUMENT
@@ -98,13 +98,15 @@ class _SiteWriter:
     def _add_document(self, document: int, parents: list[tuple[int, bytes]], *, is_damaged: bool) -> None:
         """Create a document, and edit two of its parts."""
         *parts, blob = range(document + 1, document + OBJECTS_PER_DOCUMENT)
-        links = [*(pickle_link(oid, oid) for oid in parts), pickle_link(blob, blob, _BLOB_CLASS)]
+        blob_class = _BLOB_CLASS if self._blob_dir else _MAPPING_CLASS
+        links = [*(pickle_link(oid, oid) for oid in parts), pickle_link(blob, blob, blob_class)]
         if is_damaged:
             links.append(pickle_link(0, MISSING_OID + document))
-        records = [(document, self._mapping(200, links)), (blob, _BLOB_RECORD), (HOT_OIDS[0], self._mapping(40))]
+        blob_record = _BLOB_RECORD if self._blob_dir else self._mapping(0)
+        records = [(document, self._mapping(200, links)), (blob, blob_record), (HOT_OIDS[0], self._mapping(40))]
         tid = self._commit([*parents, *records, *((oid, self._part()) for oid in parts)])
-        if not is_damaged:
-            self._write_blob(blob, tid)
+        if self._blob_dir and not is_damaged:
+            self._write_blob(get_blob_path(self._blob_dir, blob.to_bytes(8), tid), tid)
         for hot, part in zip(HOT_OIDS[1:], parts, strict=False):
             self._commit([(hot, self._mapping(40)), (part, self._part())])
 
@@ -150,10 +152,9 @@ class _SiteWriter:
         totals.records += len(records)
         return tid
 
-    def _write_blob(self, oid: int, tid: bytes) -> None:
+    def _write_blob(self, path: Path, tid: bytes) -> None:
         size = int(2000 * 25 ** self._random.random())
         start = self._random.randrange(len(self._noise) - size)
-        path = get_blob_path(self._blob_dir, oid.to_bytes(8), tid)
         path.parent.mkdir(parents=True)
         self._totals.blob_bytes += path.write_bytes(tid + self._noise[start : start + size])
         self._totals.blobs += 1
@@ -163,14 +164,14 @@ def get_blob_path(blob_dir: Path, oid: bytes, tid: bytes) -> Path:
     return blob_dir / f"0x{oid.hex('/').replace('/', '/0x')}/0x{tid.hex()}.blob"
 
 
-def prepare_site(directory: Path, objects: int) -> Totals:
+def prepare_site(directory: Path, objects: int, *, has_blobs: bool = True) -> Totals:
     """Generate a site of about `objects` objects, unless `directory` already has a complete site."""
     summary, blob_dir = directory / "totals.json", directory / "blobs"
     if not summary.exists():
         blob_dir.mkdir(parents=True)
         (blob_dir / ".layout").write_text("bushy")
         with (directory / "Data.fs").open("wb", buffering=1 << 22) as file:
-            totals = _SiteWriter(file, blob_dir, objects).write()
+            totals = _SiteWriter(file, blob_dir if has_blobs else None, objects).write()
         summary.write_text(json.dumps(asdict(totals)))
     return Totals(**json.loads(summary.read_text()))
 
