@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -26,7 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
@@ -98,9 +99,9 @@ class BlobSource:
 
 
 class _Node(LocalCluster):
-    def __init__(self, directory: Path, python: str, environment: dict[str, str]) -> None:
+    def __init__(self, directory: Path, python: str, environment: dict[str, str], **options: Any) -> None:
         self._python, self._environment = python, environment
-        super().__init__(1, directory, start_timeout=120, blob_store=BLOB_STORE)
+        super().__init__(1, directory, start_timeout=120, **options)
 
     def python(self, i: int) -> str:
         return self._python
@@ -109,7 +110,9 @@ class _Node(LocalCluster):
         return self._environment
 
 
-def measure_jobs(python: str, blobs: int, delay: float, work: Path) -> Iterator[tuple[str, Usage, list[str]]]:
+def measure_jobs(
+    python: str, source: Path, blobs: int, delay: float, work: Path
+) -> Iterator[tuple[str, Usage, list[str]]]:
     """Yield the name of each job, what it has used, and the bucket's requests, most in flight and CPU seconds."""
     with Program("tests.bench.delayed_bucket", delay) as bucket:
         environment = {
@@ -123,9 +126,7 @@ def measure_jobs(python: str, blobs: int, delay: float, work: Path) -> Iterator[
             "AWS_EC2_METADATA_DISABLED": "true",
             "NO_PROXY": "127.0.0.1",
         }
-        with _Node(work / "node", python, environment) as node:
-            with closing(ClientStorage(node.addresses)) as storage:
-                storage.copyTransactionsFrom(BlobSource(blobs))
+        with _Node(shutil.copytree(source, work / "node"), python, environment, blob_store=BLOB_STORE) as node:
             offload = ["blobs", "offload", BLOB_STORE, "--after", 0, "--min-size", 1]
             jobs: dict[str, list[object]] = {
                 "backup": ["backup", BACKUP, "--from", node.addresses],
@@ -145,10 +146,13 @@ def measure_jobs(python: str, blobs: int, delay: float, work: Path) -> Iterator[
 
 
 def compare_delays(python: str, blobs: int, delay_ms: float, work: Path) -> None:
-    near = {name: usage for name, usage, _ in measure_jobs(python, blobs, 0.0, work / "near")}
+    source = work / "source"
+    with _Node(source, python, {}) as node, closing(ClientStorage(node.addresses)) as storage:
+        storage.copyTransactionsFrom(BlobSource(blobs))
+    near = {name: usage for name, usage, _ in measure_jobs(python, source, blobs, 0.0, work / "near")}
     columns = "CPU s", "Peak MiB", "Requests", "Most in flight", "Bucket's CPU s"
     heading(f"{blobs:,} blobs", "No delay, s", f"{delay_ms:g} ms, s", "Ratio", *columns)
-    for name, far, bucket in measure_jobs(python, blobs, delay_ms / 1000, work / "far"):
+    for name, far, bucket in measure_jobs(python, source, blobs, delay_ms / 1000, work / "far"):
         times = near[name].seconds, far.seconds, far.seconds / near[name].seconds, far.cpu_seconds
         row(name, *(f"{each:.1f}" for each in times), far.peak_bytes >> 20, *bucket)
 
