@@ -68,7 +68,8 @@ def test_every_command_that_connects_to_nodes_has_a_tls_option() -> None:
         if option is None or option.envvar != TLS_VARIABLE:
             without.add(name)
     own = {"up", "serve", "recover", "demo", "bench", "drill soak"}
-    certs, files = ("init", "issue", "list", "token", "withdraw"), ("keygen", "list", "verify", "prune")
+    certs = ("init", "issue", "kubernetes", "list", "token", "withdraw")
+    files = ("keygen", "list", "verify", "prune")
     assert without == own | {f"certs {word}" for word in certs} | {f"backup {word}" for word in files}
 
 
@@ -80,7 +81,7 @@ def flags_by_command() -> dict[str, set[str]]:
 def test_every_command_that_reports_has_a_json_option() -> None:
     without = {name for name, flags in flags_by_command().items() if "--json" not in flags}
     servers, interactive = {"up", "serve", "follow", "browse"}, {"demo", "shell", "top"}
-    assert without == servers | interactive
+    assert without == servers | interactive | {"certs kubernetes"}  # its output is always JSON
 
 
 @pytest.mark.parametrize("spellings", [{"--timeout", "--wait-timeout"}, {"--database", "--addresses"}], ids=min)
