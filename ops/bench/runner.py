@@ -37,6 +37,8 @@ _SYNC_COUNT = 200
 _SYNC_BYTES = 4096
 _BEGIN_MARKER = "<!-- raftstorage bench: begin -->"
 _END_MARKER = "<!-- raftstorage bench: end -->"
+#: Shows whether the machine was idle. A published table omits it.
+_LOAD_CONDITION = "load average before"
 CLIENTS = (1, 4, 8)
 #: The benchmark jobs by name. Each job runs once for every client count.
 JOBS = (
@@ -64,8 +66,8 @@ class Row:
         return self.ratio_to(self.zeo)
 
     def ratio_to(self, rates: list[float]) -> float:
-        """Return the median of the per-round ratios to `rates`. Above 1 means that RaftStorage is faster."""
-        return statistics.median(ours / theirs for ours, theirs in zip(self.raftstorage, rates, strict=True))
+        """Return RaftStorage's median rate divided by the median of `rates`. Above 1, RaftStorage is faster."""
+        return statistics.median(self.raftstorage) / statistics.median(rates)
 
 
 @dataclass
@@ -82,7 +84,7 @@ class Result:
         return {
             "date": time.strftime("%Y-%m-%d", time.gmtime()),
             "cores": str(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()),
-            "load average before": f"{self.load:.1f}",
+            _LOAD_CONDITION: f"{self.load:.1f}",
             "python": platform.python_version(),
             "raftstorage": SOFTWARE_VERSION,
             "ZODB": version("ZODB"),
@@ -212,12 +214,8 @@ def as_markdown(result: Result) -> str:
     headings = _headings(result)
     lines = [_BEGIN_MARKER, "", "| " + " | ".join(headings) + " |", "|---" + "|--:" * (len(headings) - 1) + "|"]
     lines += ["| " + " | ".join(_cells(row)) + " |" for row in result.rows]
-    lines += [
-        "",
-        "; ".join(f"{name}: {value}" for name, value in result.conditions().items()) + ".",
-        "",
-        _END_MARKER,
-    ]
+    conditions = [f"{name}: {value}" for name, value in result.conditions().items() if name != _LOAD_CONDITION]
+    lines += ["", "; ".join(conditions) + ".", "", _END_MARKER]
     return "\n".join(lines)
 
 

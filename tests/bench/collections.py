@@ -3,7 +3,7 @@
     python -m tests.bench.collections [--books 100000] [--rounds 10]
 
 Both sides sync each commit, and run alternately. Each round loads 10% of the books and then reopens both databases
-for the other jobs. Times are medians, and ratios are medians of the per-round ratios; below 1, RaftStorage is
+for the other jobs. Times are medians, and ratios compare those medians; below 1, RaftStorage is
 faster. "cpu" is the CPU time of this process, including RocksDB's threads. On a busy machine only CPU time is
 meaningful: a 1 ms job usually finishes within its time slice, while a longer job waits for all other processes.
 Finally, the same queries run on 10% of the books, loaded and read in the same way. `tests.bench.aggregates`

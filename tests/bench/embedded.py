@@ -24,7 +24,7 @@
 - stolen: the share of CPU time that the virtual machine's host gave to other guests. It delays every thread
   wake-up, and therefore costs a shared directory more than a single process.
 
-Results are medians over all rounds, and ratios are medians of the per-round ratios; above 1, RaftStorage is
+Results are medians over all rounds, and ratios compare those medians; above 1, RaftStorage is
 faster. `--only` selects measurements by part of their name.
 """
 

@@ -33,8 +33,8 @@ def measure_alternately(
 
 
 def ratio(ones: Sequence[float], others: Sequence[float]) -> float:
-    """Return the median of the per-round ratios."""
-    return median(one / other for one, other in zip(ones, others, strict=True))
+    """Return the ratio of the medians, so that it follows from the medians that a report prints beside it."""
+    return median(ones) / median(others)
 
 
 def rate(work: Callable[[int], object], seconds: float, threads: int = 1) -> float:

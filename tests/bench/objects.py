@@ -2,7 +2,7 @@
 
     python -m tests.bench.objects [--rounds 15] [--only embedded] [--work walk]
 
-Both run alternately, so that machine noise affects both. A ratio is the median of the per-round ratios. "cpu" is
+Both run alternately, so that machine noise affects both. Times are medians, and ratios compare those. "cpu" is
 the CPU time of this process, without waits for disks and other processes. "At most" is the ratio that a database
 would reach on small commits if it added no time to its storage's. `--only` is memory, file, embedded or cluster.
 `--work` selects workloads by part of their name.

@@ -1,4 +1,4 @@
-"""The chart on the performance page shows the figures in that page's table."""
+"""The published ratios follow from their rows, and the performance page's chart shows them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,41 @@ import re
 
 from raftstorage.ops.bench.runner import JOBS
 
-from tests.bench.chart import FIGURE, PAGE, read_ratios
+from tests.bench.chart import DOCS, FIGURE, PAGE, read_ratios
+
+NUMBER = re.compile(r"[\d,]+(?:\.(\d+))?")
+
+
+def read_bounds(cell: str) -> tuple[float, float]:
+    """Return the range of the values that are rounded to the number at the start of a cell."""
+    number = NUMBER.match(cell)
+    assert number, cell
+    value, error = float(number[0].replace(",", "")), 0.5 / 10 ** len(number[1] or "")
+    return value - error, value + error
+
+
+def check_ratios(page: str) -> list[bool]:
+    """Return for each cell of a "ratio" column whether it is RaftStorage's figure divided by the cell before it."""
+    results = []
+    for table in re.findall(r"(?:^\|.+\n)+", page, re.MULTILINE):
+        headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())
+        for column in (index for index, heading in enumerate(headings) if heading.lower() == "ratio"):
+            ours = next(index for index, heading in enumerate(headings) if heading.startswith("RaftStorage"))
+            for row in rows:
+                one, other, ratio = (read_bounds(row[index]) for index in (ours, column - 1, column))
+                results.append(one[0] / other[1] <= ratio[1] and ratio[0] <= one[1] / other[0])
+    return results
+
+
+def test_published_ratios_follow_from_their_rows() -> None:
+    results = {page: check_ratios(page.read_text()) for page in DOCS.rglob("*.md")}
+    assert len(results[PAGE]) >= len(JOBS)
+    assert [page.name for page, checked in results.items() if not all(checked)] == []
+
+
+def test_a_ratio_that_differs_from_its_row_is_detected() -> None:
+    page = "| RaftStorage | ZEO | ratio |\n|--|--|--|\n| 342 | 609 | 0.66 |\n| 5,799 | 3,951 | 1.47 |\n"
+    assert check_ratios(page) == [False, True]
 
 
 def test_chart_shows_the_ratios_of_the_table() -> None:
