@@ -36,37 +36,22 @@ nav:
   - Getting started:
       - Installation: getting-started/installation.md
       - "Tutorial: a three-node cluster": getting-started/three-node-cluster.md
-      - "Tutorial: your first database": getting-started/first-database.md
+      - Going to production: operations/production.md
   - Developer guide:
       - Using ZODB and Zope: guide/zodb.md
       - Using Plone: guide/plone.md
       - Moving a Plone site: guide/moving-plone.md
       - Moving a ZEO site to a cluster: guide/from-zeo.md
       - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
-      - Objects and transactions: guide/objects.md
-      - Collections: guide/collections.md
-      - Supported classes and values: guide/supported-values.md
-      - Queries: guide/queries.md
-      - CSV and JSON Lines: guide/data-files.md
-      - History and undo: guide/history.md
-      - Change feed: guide/change-feed.md
-      - asyncio: guide/asyncio.md
-      - Multiple databases: guide/multiple-databases.md
-      - Schema migrations: guide/migrations.md
-      - Embedded mode: guide/embedded.md
-      - Web servers and forking: guide/web-servers.md
-      - Testing your application: guide/testing.md
   - Operations guide:
-      - Deploying with systemd: operations/systemd.md
+      - Node configuration and proxies: operations/systemd.md
       - Deploying on Kubernetes: operations/kubernetes.md
       - Operating on Kubernetes: operations/kubernetes-operations.md
       - TLS on Kubernetes: operations/kubernetes-tls.md
       - TLS and access control: operations/security.md
-      - Hosting many databases: operations/hosting.md
       - Monitoring: operations/monitoring.md
       - Cluster membership: operations/membership.md
       - Packing and disk space: operations/packing.md
-      - Offloading blobs: operations/blob-store.md
       - Upgrading: operations/upgrading.md
       - Failure drills: operations/drills.md
       - Automatic upkeep: operations/upkeep.md
@@ -75,7 +60,6 @@ nav:
       - Encrypted backups: operations/encryption.md
       - Object stores: operations/object-stores.md
       - Recovering from quorum loss: operations/quorum-loss.md
-      - Multi-site disaster recovery: operations/disaster-recovery.md
       - Alert runbook: operations/alerts.md
       - Troubleshooting: operations/troubleshooting.md
   - Concepts:
@@ -85,6 +69,28 @@ nav:
       - Guarantees and failure model: concepts/guarantees.md
       - Performance and sizing: concepts/performance.md
       - Comparison: concepts/comparison.md
+  - Optional parts:
+      - Hosting:
+          - Hosting many databases: operations/hosting.md
+          - Multiple databases: guide/multiple-databases.md
+      - Secondary sites:
+          - Multi-site disaster recovery: operations/disaster-recovery.md
+          - Secondary site details: reference/sites.md
+      - Offloading blobs: operations/blob-store.md
+      - Embedded mode: guide/embedded.md
+      - Object layer:
+          - "Tutorial: your first database": getting-started/first-database.md
+          - Objects and transactions: guide/objects.md
+          - Collections: guide/collections.md
+          - Supported classes and values: guide/supported-values.md
+          - Queries: guide/queries.md
+          - CSV and JSON Lines: guide/data-files.md
+          - History and undo: guide/history.md
+          - Change feed: guide/change-feed.md
+          - asyncio: guide/asyncio.md
+          - Schema migrations: guide/migrations.md
+          - Web servers and forking: guide/web-servers.md
+          - Testing your application: guide/testing.md
   - Reference:
       - Python API: reference/python-api.md
       - Exceptions: reference/exceptions.md
@@ -94,9 +100,9 @@ nav:
       - Metrics: reference/metrics.md
       - Helm values: reference/helm-values.md
       - Environment: reference/environment.md
+      - Node and connection details: reference/nodes.md
       - Transaction details: reference/transactions.md
       - Backup and restore details: reference/backups.md
-      - Secondary site details: reference/sites.md
       - Clock details: reference/clocks.md
       - Formats: reference/formats.md
       - Wire protocol: reference/wire-protocol.md

@@ -40,19 +40,22 @@ def sh(commands: str, directory: Path) -> str:
     return done.stdout
 
 
-def test_systemd_unit_bootstraps_a_three_node_cluster(tmp_path: Path, wait_for: Callable[..., Any]) -> None:
-    issue = next(block for block in blocks("systemd.md", "sh") if "certs issue" in block)
+def test_the_production_page_leads_to_a_restored_commit(tmp_path: Path, wait_for: Callable[..., Any]) -> None:
+    issue = next(block for block in blocks("production.md", "sh") if "certs issue" in block)
     sh(issue, tmp_path)
-    (unit,) = blocks("systemd.md", "ini")
+    (unit,) = blocks("production.md", "ini")
     (line,) = re.findall(r"^ExecStart=(.*)$", unit.replace("\\\n", ""), re.MULTILINE)
     assert "/opt/raftstorage/bin/python -m raftstorage.node " in line
     ports = free_ports(6)
-    (config,) = blocks("systemd.md", "toml")
-    config = config.replace("s3://", f"{tmp_path}/").replace("/var/lib/raftstorage/node", "data")
-    for number, port in enumerate(ports[:3], 1):
-        config = config.replace(f"node-{number}:7441", f"localhost:{port}")
-    for bucket in ("backups", "blobs"):  # directories stand in for the buckets
-        (tmp_path / bucket).mkdir()
+
+    def localize(text: str) -> str:
+        """Replace the machines with local ports, and the bucket with a directory."""
+        for number, port in enumerate(ports[:3], 1):
+            text = text.replace(f"node-{number}:7441", f"localhost:{port}")
+        return text.replace("s3://", f"{tmp_path}/").replace("/var/lib/raftstorage/node", "data")
+
+    (config,) = map(localize, blocks("production.md", "toml"))
+    (tmp_path / "backups").mkdir()
     running = []
     try:
         for number, port in enumerate(ports[:3], 1):
@@ -65,23 +68,17 @@ def test_systemd_unit_bootstraps_a_three_node_cluster(tmp_path: Path, wait_for: 
             own = own.replace("/etc/raftstorage", str(etc))
             with (tmp_path / f"log-{number}").open("w") as log:
                 running.append(subprocess.Popen(shlex.split(own), stdout=log, stderr=log))
-        create = next(block for block in blocks("systemd.md", "sh") if "database create" in block)
-        sh(create.replace("node-1:7441", f"localhost:{ports[0]}"), tmp_path)
-        status_command = [
-            PROGRAMS / "raftstorage",
-            "status",
-            "--tls",
-            "certs/alice",
-            "--addresses",
-            f"localhost:{ports[0]}",
-        ]
+        status = localize(next(block for block in blocks("production.md", "sh") if "raftstorage status" in block))
 
         def is_healthy() -> bool:
-            done = subprocess.run(status_command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-            succeeded = re.findall(r"^(\w+) +running +\d+ s ago", done.stdout, re.MULTILINE)
-            return done.returncode == 0 and "all is well" in done.stdout and succeeded == ["backup", "offload"]
+            output = sh(f"{status.strip()} || echo failed", tmp_path)
+            return "all is well" in output and not output.endswith("failed\n")
 
-        wait_for(is_healthy, "three nodes with a leader and its jobs")
+        wait_for(is_healthy, "three nodes with a leader and a backup")
+        (application,) = blocks("production.md", "python")
+        sh(f"python -c {shlex.quote(localize(application))}", tmp_path)
+        restore = localize(next(block for block in blocks("production.md", "sh") if "raftstorage restore" in block))
+        wait_for(lambda: "['greeting']" in sh(f"rm -rf restored\n{restore}", tmp_path), "the commit in the backup")
     finally:
         for process in running:
             process.terminate()

@@ -40,7 +40,7 @@ DEPTH = 64
 SUSTAIN_SECONDS = 1.0
 #: The overload factor, and a margin because the generators fall slightly short of their target rate.
 FACTOR, SPARE = 10.0, 1.1
-#: Allowed memory growth of a node in bytes: the queue limits from docs/concepts/architecture.md, one raw and
+#: Allowed memory growth of a node in bytes: the queue limits from docs/reference/nodes.md, one raw and
 #: one parsed batch per session, the log cache, and the database's memory.
 STORES = wal.CACHE_BYTES + 4 * (32 << 20) + rocksdb.CACHE_BYTES
 REQUESTS = SESSIONS * DEFAULT_CALL_LIMIT.bytes
