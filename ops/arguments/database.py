@@ -44,6 +44,7 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
         return apply_uri(value)
 
     return typer.Option(
+        "--cluster",
         *flags,
         "--database",
         "--addresses",
@@ -63,6 +64,7 @@ def database_uri_option(*, changes: bool = False) -> Any:
         return value
 
     return typer.Option(
+        "--cluster",
         "--database",
         "--addresses",
         metavar="DB",
