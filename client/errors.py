@@ -125,9 +125,9 @@ class RequestRefused(ClusterError):
 
 
 class LeaseExpired(ClusterError, TransientError):  # type: ignore[misc]
-    """A vote's lease expired before the transaction finished. The transaction was aborted; retry it.
+    """The lease expired between the two phases of a commit. The transaction was aborted; retry it.
 
-    Only leaders of earlier releases cause this error. Current leaders accept the complete transaction again, or
+    Only leaders of version 0.1.0 cause this error. Current leaders accept the complete transaction again, or
     reject it with a ConflictError.
     """
 

@@ -125,8 +125,7 @@ resources:
 # Seconds that a node has after SIGTERM to transfer leadership and close its log.
 terminationGracePeriodSeconds: 60
 
-# Seconds to pause after each pod of a rolling upgrade. While nodes or clients older than 0.2.0 are in use, set it
-# higher than the time for which the cluster's DNS caches names.
+# Seconds to pause after each pod of a rolling upgrade.
 minReadySeconds: 0
 
 # Seconds that a node has to recover its log and start serving before it is restarted.

@@ -287,8 +287,7 @@ def withdraw(
     """Retire an old CA, or revoke a certificate.
 
     With a number, stop trusting that CA and delete its key; renew all its certificates first. With a name, revoke
-    that certificate and the certificates that it has replaced, for example because a key has leaked. Version
-    0.2.0 kept no record of renewals: to be sure about the certificates that it replaced, rotate the CA.
+    that certificate and the certificates that it has replaced, for example because a key has leaked.
     """
     ca = _open_authority(directory)
     is_certificate = number in ca.issued()

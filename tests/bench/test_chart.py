@@ -20,7 +20,7 @@ def read_bounds(cell: str) -> tuple[float, float]:
 
 
 def check_ratios(page: str) -> list[bool]:
-    """Return for each cell of a "ratio" column whether it is RaftStorage's figure divided by the cell before it."""
+    """Return whether each cell of a "ratio" column is RaftStorage's figure divided by the cell before it."""
     results = []
     for table in re.findall(r"(?:^\|.+\n)+", page, re.MULTILINE):
         headings, _, *rows = ([cell.strip() for cell in line.split("|")] for line in table.splitlines())

@@ -113,7 +113,8 @@ def main(
     for number in (signal.SIGINT, signal.SIGTERM):  # the clusters must remove their mounts and namespaces
         signal.signal(number, lambda *_: stop.set())
     print(
-        f"logs: {directory}\n\n| Scenario | Pause | etcd | Status | Alerts | Verdict |\n|---|--:|--:|---|---|---|"
+        f"logs: {directory}\n\n| Scenario | Pause | etcd | Status | Pending or firing alerts | Verdict |\n"
+        "|---|--:|--:|---|---|---|"
     )
 
     def run(number: int) -> list[Outcome]:
