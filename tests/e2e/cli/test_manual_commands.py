@@ -68,17 +68,17 @@ def test_the_production_page_leads_to_a_restored_commit(tmp_path: Path, wait_for
             own = own.replace("/etc/raftstorage", str(etc))
             with (tmp_path / f"log-{number}").open("w") as log:
                 running.append(subprocess.Popen(shlex.split(own), stdout=log, stderr=log))
-        status = localize(next(block for block in blocks("production.md", "sh") if "raftstorage status" in block))
 
-        def is_healthy() -> bool:
-            output = sh(f"{status.strip()} || echo failed", tmp_path)
-            return "all is well" in output and not output.endswith("failed\n")
+        def try_block(command: str) -> str:
+            """Run the page's block that has `command`, and return its output, or "" if it fails."""
+            (block,) = (each for each in blocks("production.md", "sh") if command in each)
+            shutil.rmtree(tmp_path / "restored", ignore_errors=True)
+            return sh(f"bash -ec {shlex.quote(localize(block))} >output && cat output || true", tmp_path)
 
-        wait_for(is_healthy, "three nodes with a leader and a backup")
+        wait_for(lambda: "all is well" in try_block("raftstorage status"), "a leader and a backup")
         (application,) = blocks("production.md", "python")
         sh(f"python -c {shlex.quote(localize(application))}", tmp_path)
-        restore = localize(next(block for block in blocks("production.md", "sh") if "raftstorage restore" in block))
-        wait_for(lambda: "['greeting']" in sh(f"rm -rf restored\n{restore}", tmp_path), "the commit in the backup")
+        wait_for(lambda: "['greeting']" in try_block("raftstorage restore"), "the commit in a restored backup")
     finally:
         for process in running:
             process.terminate()
