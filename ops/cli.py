@@ -109,7 +109,8 @@ def main(
 ) -> None:
     """RaftStorage: a replicated, fault-tolerant object database.
 
-    Run `raftstorage COMMAND --help` for a command's options and examples.
+    Run `raftstorage COMMAND --help` for a command's options and examples. In the optional embedded mode, give
+    embedded:DIR instead of a cluster's addresses.
     """
     raise_open_files_limit()  # each store keeps a connection for every request in its window
 
