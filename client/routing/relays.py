@@ -36,9 +36,15 @@ def list_routes(table: ReplicaTable, replica: Replica) -> list[Route]:
     return [Route(each.address, node_id, address) for each in relays[:MAX_RELAYS_PER_SEARCH]]
 
 
+def is_reached_elsewhere(table: ReplicaTable, replica: Replica) -> bool:
+    """Return whether the member at the address of `replica` responds on another address, such as a balancer's."""
+    others = (each for each in table.connected() if each is not replica and not each.suspect)
+    return any(table.members.get(each.node_id) == replica.address for each in others)
+
+
 def has_untried_path(table: ReplicaTable, replica: Replica) -> bool:
     """Return whether `replica` is disconnected, although its direct path or its relays have not failed yet."""
-    if replica.connected:
+    if replica.connected or is_reached_elsewhere(table, replica):
         return False
     return not replica.last_error or bool(list_routes(table, replica) and not replica.relay_error)
 
@@ -67,8 +73,11 @@ class RelayPriority:
         self._was_connected |= is_connected
 
     def allows(self, replica: Replica, now: float) -> bool:
-        leader = self._table.leader()
-        if leader is None or replica is leader or replica.address == self._table.leader_address:
+        table = self._table
+        if is_reached_elsewhere(table, replica):
+            return False  # the relayed connection would be dropped as a duplicate
+        leader = table.leader()
+        if leader is None or replica is leader or replica.address == table.leader_address:
             return True
         return not self._is_leader_sought() and (now >= self._postponed_until or not leader.connected)
 

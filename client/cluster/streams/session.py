@@ -334,7 +334,7 @@ class Connection:
 
     def _search_if_due(self, now: float, *, is_urgent: bool) -> None:
         """Search for a relay to a disconnected replica, or for the direct path to a relayed replica."""
-        if self._probe_task is not None and not self._probe_task.done():
+        if self._found is not None or (self._probe_task is not None and not self._probe_task.done()):
             return
         if not self._searches.is_due(now, is_urgent=is_urgent):
             return

@@ -42,6 +42,7 @@ from tests.support.channels import open_relay
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 from tests.support.gated_cluster import start_gated_nodes
 from tests.support.in_process import SECONDS
+from tests.support.polling import wait_for
 from tests.unit.node.databases import read, start_nodes, write
 
 pytestmark = pytest.mark.integration
@@ -154,6 +155,22 @@ def test_a_client_that_is_cut_from_the_leader_uses_a_relay_and_then_returns(secu
         nodes.set_mode("open")
         wait_for(lambda: relay_to_leader(db) == "", "the direct connection")
         assert read(db)["value"] == value
+
+
+def test_idle_relayed_connections_are_probed_when_their_relay_is(secured, monkeypatch):
+    """Otherwise a request that leaves a hung node would wait again, on a connection that the same node relays."""
+    monkeypatch.setattr(session, "PROBE_IDLE_SECONDS", 1000.0)
+    nodes = secured.nodes
+    nodes.set_mode("refused")
+    entrance = nodes.open_entrance(nodes.wait_for_leader())
+    with open_database(entrance.address, tls=secured.tls) as db:
+        table = db.storage.cluster.context.table
+        wait_for(lambda: len(table.connected()) == 3, "relays to both followers")
+        relayed = [each for each in table.connected() if each.relay]
+        nodes.run(entrance.set_mode("silent"))
+        table.leader().has_direct_waiter = True  # as if a request were waiting for the leader
+        wait_for(lambda: all(each.suspect for each in relayed), "suspect relayed connections")
+        nodes.run(entrance.set_mode("refused"))
 
 
 def test_an_upload_that_a_proxy_passes_on_slowly_is_not_silence(secured):

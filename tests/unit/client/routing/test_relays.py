@@ -127,3 +127,10 @@ def test_relays_to_followers_wait_after_all_connections_were_lost():
     priority.update(4)
     assert not priority.allows(follower, 2 + FOLLOWER_RELAYS_AFTER_SECONDS)
     assert priority.allows(follower, 3 + FOLLOWER_RELAYS_AFTER_SECONDS)
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_a_member_that_responds_behind_the_balancer_needs_no_relay(is_suspect):
+    table = make_cluster_behind_balancer()
+    table.replicas["lb"].node_id, table.replicas["lb"].suspect = 1, is_suspect
+    assert RelayPriority(table).allows(table.replicas["a"], 0.0) == is_suspect
