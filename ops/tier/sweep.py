@@ -221,7 +221,7 @@ class Sweep:
         return deleted
 
     def _while_owner(self, files: list[File]) -> Iterator[File]:
-        """Yield the objects to delete. The window starts each deletion at once, right after its check."""
+        """Yield the objects to delete. The window starts each deletion right after its check."""
         for position, file in enumerate(files):
             if position % DELETIONS_PER_CHECK == 0:
                 self._require_ownership()
