@@ -242,7 +242,8 @@ class NodeConfig:
     )
     await_restore: bool = _option(
         Group.CLUSTER, "", False,
-        "A cluster without data refuses clients until `raftstorage restore --initial` has completed.",
+        "A cluster without data refuses clients until `raftstorage restore --initial` has completed. A cluster "
+        "with other data reports the restore as refused, and starts no new recurring backup.",
     )
     without_backup: bool = _option(
         Group.UPKEEP, "", False, "The cluster is meant to have no backup, so no alert reports that."
