@@ -6,7 +6,6 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from itertools import chain
 from typing import Any
 
 from persistent import Persistent
@@ -44,7 +43,9 @@ def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolic
         raise ValueError(
             "revert requires an earlier version of the object: get it from `db.at(...)` or from a backup"
         )
-    for doubt in chain(*(getattr(each, "_time_doubts", ()) for each in (source, source.db().storage))):
+    # The time may have selected the state of a backup, or of a connection to any database of a multi-database.
+    selectors = source.db().storage, *source.connections.values()
+    if doubt := next((doubt for each in selectors for doubt in getattr(each, "_time_doubts", ())), ""):
         raise RevertRefused(f"{doubt}. Select the earlier state by a tid instead of a time")
     name = source.db().database_name
     if source.db() is not connection.db() and connection.db().databases.get(name) is source.db():

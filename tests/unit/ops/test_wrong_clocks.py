@@ -384,6 +384,20 @@ def test_the_store_exposes_an_unrecorded_period(
 
 
 @pytest.mark.parametrize("built", ["was ahead, and real time has caught up"], indirect=True)
+def test_the_doubt_covers_the_other_databases_of_a_connection(site: Site) -> None:
+    databases: dict[str, Any] = {}
+    command("restore", site.backup, "--dir", site.directory / "other")
+    with (
+        open_database(site.address, databases=databases, database_name="main") as db,
+        open_database(f"embedded:{site.directory}/other", databases=databases, database_name="other"),
+        db.at(site.when) as past,
+        db.connect() as connection,
+        pytest.raises(RevertRefused, match=DOUBT),
+    ):
+        connection.get_connection("other").revert(past.get_connection("other").root["folder"])
+
+
+@pytest.mark.parametrize("built", ["was ahead, and real time has caught up"], indirect=True)
 def test_a_restore_on_a_machine_whose_clock_is_behind_warns(
     site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
