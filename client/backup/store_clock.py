@@ -6,12 +6,11 @@ only show that tids are too late, which never holds back a prune.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from math import ceil, inf
+from math import ceil
 
 from raftstorage.client.backup.manifest import SEGMENTS, Manifest
 from raftstorage.client.backup.stores import Store
-from raftstorage.proto.periods import UNKNOWN_ERROR, WrongPeriod
+from raftstorage.proto.periods import UNKNOWN_ERROR, Periods, WrongPeriod, merge_periods
 from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, tid_to_seconds, timestamp_tid
 
 
@@ -22,20 +21,21 @@ def measure_store_lag(store: Store, manifest: Manifest) -> float:
     return lag if lag > MAX_CLOCK_SKEW_SECONDS else 0.0
 
 
-def list_store_periods(store: Store, manifest: Manifest) -> Iterator[WrongPeriod]:
-    """Yield the periods of the segments whose tids are ahead of their files' timestamps.
+def list_store_periods(store: Store, manifest: Manifest, *, is_confirmed: bool = False) -> Periods:
+    """Return the periods of the segments whose tids are ahead of their files' timestamps.
 
     If the store's lag explains that, either clock may be wrong, by that much. The database's clock is not doubted
-    once a majority or an operator has confirmed it.
+    once an operator or, with `is_confirmed`, a majority has confirmed it.
     """
-    confirmed = manifest.last if manifest.is_time_confirmed else timestamp_tid(manifest.confirmed_at)
-    if not (parts := [part for part in manifest.parts if part.last > confirmed]):
-        return
-    saved, lag = {file.name: file.time for file in store.files(SEGMENTS)}, measure_store_lag(store, manifest)
-    for part in parts:
-        ahead = tid_to_seconds(part.last) - saved.get(part.name, inf)
-        is_recorded = any(each.has_time(part.last) and each.late >= ahead for each in manifest.wrong_periods)
-        if ahead > MAX_CLOCK_SKEW_SECONDS and not is_recorded:
-            # Whole minutes give the periods of consecutive runs one size, so that they are merged.
-            late = 60 * ceil(lag / 60) if ahead <= lag + MAX_CLOCK_SKEW_SECONDS else UNKNOWN_ERROR
-            yield WrongPeriod(max(part.after, confirmed), part.last, 0, late)
+    periods = list(manifest.store_periods)
+    if parts := [part for part in manifest.parts if part.last > manifest.compared_until]:
+        saved, lag = {file.name: file.time for file in store.files(SEGMENTS)}, measure_store_lag(store, manifest)
+        for part in parts:
+            ahead = tid_to_seconds(part.last) - saved[part.name] if part.name in saved else 0.0
+            is_recorded = any(each.has_time(part.last) and each.late >= ahead for each in manifest.wrong_periods)
+            if ahead > MAX_CLOCK_SKEW_SECONDS and not is_recorded:
+                # Whole minutes give the periods of consecutive runs one size, so that they are merged.
+                late = 60 * ceil(lag / 60) if ahead <= lag + MAX_CLOCK_SKEW_SECONDS and lag else UNKNOWN_ERROR
+                periods.append(WrongPeriod(max(part.after, manifest.compared_until), part.last, 0, late))
+    confirmed = manifest.last if is_confirmed else timestamp_tid(manifest.confirmed_at)
+    return merge_periods(each for each in periods if each.late == UNKNOWN_ERROR or each.end > confirmed)

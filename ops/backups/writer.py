@@ -45,7 +45,7 @@ from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.periods import update_periods
 from raftstorage.proto.stores.interface import Writer
 from raftstorage.proto.stores.window import RequestWindow
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import MAX_CLOCK_SKEW_SECONDS, Z64, next_tid, timestamp_tid
 from raftstorage.proto.util.files import start_writeback
 
 #: A segment is closed and published at this size, so that a later failure does not lose it.
@@ -181,7 +181,6 @@ def _record_clock(old: Manifest, clock: ClockEvidence) -> Manifest:
         wrong_periods=update_periods(old.wrong_periods, clock.periods),
         trusted_time=clock.trusted_time,
         confirmed_at=clock.confirmed_at,
-        is_time_confirmed=clock.is_time_confirmed,
     )
 
 
@@ -370,6 +369,8 @@ class _Run:
         begin = done.last
         part, more = self.write(begin)
         self._update_position(part)
+        future = timestamp_tid(source.complete_at + MAX_CLOCK_SKEW_SECONDS)
+        is_confirmed = self.clock.is_time_confirmed and part.last <= future
 
         def add(old: Manifest) -> Manifest | None:
             if old.last != begin or is_superseded(old, self._cluster):
@@ -383,6 +384,7 @@ class _Run:
                 packed=max(old.packed, self._packed),
                 packs=self.packs,
                 keeps_garbage=old.keeps_garbage or self.keeps_garbage,
+                compared_until=part.last if is_confirmed and old.compared_until >= begin else old.compared_until,
                 recorded=_next_position(old, self.position, part.last, self._pack_steps),
             )
 

@@ -31,7 +31,7 @@ class SimulatedTime:
         monkeypatch.setattr(time, "time", lambda: self._offset + time.monotonic())
         # Moving this clock stands for time that has passed, which a node must not take for a step of its clock.
         monkeypatch.setattr(periods, "MIN_STEP_SECONDS", float("inf"))
-        # Files have the real time until `date_files`, so a run would warn of the store's clock.
+        # Files have the real time until `date_files`, which a run must not record as the store's clock.
         self.compare_clocks = BackupJob._compare_clocks
         monkeypatch.setattr(BackupJob, "_compare_clocks", lambda self: None)
         # These modules bind the clock as a default argument.

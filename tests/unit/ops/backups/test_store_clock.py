@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -48,13 +49,12 @@ def back_up(nodes: Nodes, path: Path) -> None:
 
 
 @pytest.fixture
-def slow_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a backup's location, whose files a mock dates 290 seconds early."""
+def slow_store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a backup's location, whose files a mock dates 290 seconds early. The parameter selects the files."""
     path, compare_clocks = tmp_path / "backup", BackupJob._compare_clocks
-    monkeypatch.setattr("raftstorage.ops.backups.job.compact", lambda *_, **__: None)  # it would write new files
 
     def date_files(job: BackupJob) -> None:
-        for each in path.rglob("*"):
+        for each in path.rglob(getattr(request, "param", "*")):
             os.utime(each, (time.time() - 290,) * 2)
         compare_clocks(job)
 
@@ -62,21 +62,33 @@ def slow_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_doubt_has_the_size_of_the_lag_and_can_be_ended(
-    nodes: Nodes, slow_store: Path, caplog: pytest.LogCaptureFixture
+def test_the_doubt_has_the_size_of_the_lag_survives_a_copy_and_can_be_ended(
+    nodes: Nodes, slow_store: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     back_up(nodes, slow_store)
     assert "s behind the database's" in caplog.text
-    archive = open_archive(slow_store)
-    assert [period[2:] for period in archive.list_wrong_periods()] == [(0, 300)]
+    copy = open_archive(shutil.copytree(slow_store, tmp_path / "copy", copy_function=shutil.copyfile))
+    assert [period[2:] for period in copy.list_wrong_periods()] == [(0, 300)]
     with pytest.raises(BackupError, match="by up to 300 s"):
-        archive.check_time(datetime.now(UTC) - timedelta(seconds=100), refuse_doubt)
-    archive.check_time(datetime.now(UTC) - timedelta(seconds=1000), refuse_doubt)
-    last = archive.manifest.last
+        copy.check_time(datetime.now(UTC) - timedelta(seconds=100), refuse_doubt)
+    copy.check_time(datetime.now(UTC) - timedelta(seconds=1000), refuse_doubt)
+    last = copy.manifest.last
     assert CliRunner().invoke(app, ["confirm-time", nodes.addresses, "--days", "7", "--yes"]).exit_code == 0
     back_up(nodes, slow_store)
+    assert [period.start for period in open_archive(slow_store).list_wrong_periods()] == [last]
+
+
+@pytest.mark.parametrize("slow_store", ["segments/*"], indirect=True)
+def test_a_doubt_that_no_lag_explains_survives_a_confirmation_and_a_prune(nodes: Nodes, slow_store: Path) -> None:
+    """A clock that is right now says nothing about earlier tids, and a prune writes files with new timestamps."""
+    back_up(nodes, slow_store)
     (period,) = open_archive(slow_store).list_wrong_periods()
-    assert period.start > last
+    assert not period.has_size
+    assert CliRunner().invoke(app, ["confirm-time", nodes.addresses, "--yes"]).exit_code == 0
+    back_up(nodes, slow_store)
+    assert any(each.covers(period) for each in open_archive(slow_store).list_wrong_periods())
+    assert CliRunner().invoke(app, ["backup", "prune", str(slow_store), "--keep", "0d"]).exit_code == 0
+    assert any(each.covers(period) for each in open_archive(slow_store).list_wrong_periods())
 
 
 @pytest.mark.parametrize("nodes", [3], indirect=True)
