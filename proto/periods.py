@@ -77,10 +77,6 @@ Periods = tuple[WrongPeriod, ...]
 DoubtHandler = Callable[[str], None]
 
 
-class AmbiguousTime(ValueError):
-    """The tids do not show which transactions had been committed by a time."""
-
-
 def find_cutoff(requested: bytes, periods: Iterable[WrongPeriod], confirmed_at: float) -> bytes:
     """Return the tid up to which a pack or prune may delete for a time: that time, less its possible error.
 
@@ -102,8 +98,6 @@ def list_unconfirmed(periods: Iterable[WrongPeriod], confirmed_at: float) -> Per
 
 
 def _shift(tid: bytes, seconds: int) -> bytes:
-    if abs(seconds) >= UNKNOWN_ERROR:
-        return Z64 if seconds < 0 else MAX_TID
     if not seconds:
         return tid
     moved = tid_to_seconds(tid) + seconds
@@ -145,7 +139,7 @@ def warn_of_doubt(doubt: str) -> None:
 
 
 def refuse_doubt(doubt: str) -> None:
-    raise AmbiguousTime(f"{doubt}. Give a tid instead of a time")
+    raise ValueError(f"{doubt}. Give a tid instead of a time")
 
 
 def _list_adjacent(requested: bytes, periods: Periods, links: int) -> list[WrongPeriod]:

@@ -20,7 +20,6 @@ from typing import TypeVar
 
 from raftstorage.client.backup.store_clock import list_store_periods
 from raftstorage.proto.periods import (
-    AmbiguousTime,
     DoubtHandler,
     Periods,
     describe_doubt,
@@ -463,13 +462,13 @@ class Archive:
         """Call `on_doubt` if `at` is a time at which the tids were wrong. A refusal becomes NoSuchMoment."""
         (requested, is_tid), last = parse_point(at), self.manifest.last
         find_next = partial(self.next_transaction, point=last)
-        try:
-            if doubt := not is_tid and describe_doubt(
-                requested, last, self.list_wrong_periods(), time.time(), find_next
-            ):
+        if not is_tid and (
+            doubt := describe_doubt(requested, last, self.list_wrong_periods(), time.time(), find_next)
+        ):
+            try:
                 on_doubt(doubt)
-        except AmbiguousTime as error:
-            raise NoSuchMoment(str(error)) from None
+            except ValueError as error:
+                raise NoSuchMoment(str(error)) from None
 
     def latest_state(self, point: bytes) -> bytes:
         """Return the tid that identifies the latest restorable state at or before `point`, or Z64 if none.

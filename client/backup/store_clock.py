@@ -35,7 +35,7 @@ def list_store_periods(store: Store, manifest: Manifest, *, is_confirmed: bool =
             is_recorded = any(each.has_time(part.last) and each.late >= ahead for each in manifest.wrong_periods)
             if ahead > MAX_CLOCK_SKEW_SECONDS and not is_recorded:
                 # Whole minutes give the periods of consecutive runs one size, so that they are merged.
-                late = 60 * ceil(lag / 60) if ahead <= lag + MAX_CLOCK_SKEW_SECONDS and lag else UNKNOWN_ERROR
+                late = 60 * ceil(lag / 60) if ahead <= lag + MAX_CLOCK_SKEW_SECONDS else UNKNOWN_ERROR
                 periods.append(WrongPeriod(max(part.after, manifest.compared_until), part.last, 0, late))
     confirmed = manifest.last if is_confirmed else timestamp_tid(manifest.confirmed_at)
     return merge_periods(each for each in periods if each.late == UNKNOWN_ERROR or each.end > confirmed)

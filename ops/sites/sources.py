@@ -30,7 +30,7 @@ from raftstorage.client.cluster.calls.admin import (
 )
 from raftstorage.client.cluster.calls.blobs import download
 from raftstorage.client.cluster.calls.filling import read_fill_state
-from raftstorage.client.cluster.calls.times import read_periods
+from raftstorage.client.cluster.calls.times import read_clock_evidence
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import Event, TransactionReader
 from raftstorage.client.zodb import TransactionRecord
@@ -262,7 +262,7 @@ class ClusterSource(Source):
         return gc_marker.has_mark(self.cluster)
 
     def read_periods(self) -> Periods:
-        return read_periods(self.cluster)
+        return read_clock_evidence(self.cluster).periods
 
     def is_primary(self) -> bool:
         return self.cluster.site.accepts_writes

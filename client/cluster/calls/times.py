@@ -55,10 +55,6 @@ def read_clock_evidence(cluster: Cluster) -> ClockEvidence:
     )
 
 
-def read_periods(cluster: Cluster) -> Periods:
-    return read_clock_evidence(cluster).periods
-
-
 def copy_periods(periods: Periods, target: Cluster, last: bytes) -> None:
     """Give a copy the periods of its source that begin before its `last` tid. Does nothing on older nodes."""
     periods = merge_periods(each for each in periods if each.start < last)
@@ -69,7 +65,7 @@ def copy_periods(periods: Periods, target: Cluster, last: bytes) -> None:
 def read_storage_periods(storage: Any) -> Periods:
     """Return the periods of any ZODB storage. Only databases of this package and their backups record them."""
     if isinstance(cluster := getattr(storage, "cluster", None), Cluster):
-        return read_periods(cluster)
+        return read_clock_evidence(cluster).periods
     return tuple(getattr(storage, "_list_wrong_periods", tuple)())
 
 

@@ -28,7 +28,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.calls.times import read_periods
+from raftstorage.client.cluster.calls.times import read_clock_evidence
 from raftstorage.client.objects import RevertRefused
 from raftstorage.node.node import Node
 from raftstorage.node.service.writes.periods import PeriodRecorder
@@ -310,7 +310,7 @@ def test_a_backup_lists_its_periods_and_an_earlier_restore_has_none(built: tuple
         command("restore", site.backup, "--at", period.start.hex(), "--dir", site.directory / "new")
         with closing(Cluster(f"embedded:{site.directory}/new", name="test")) as cluster:
             cluster.open(timeout=30)
-            assert read_periods(cluster) == ()
+            assert read_clock_evidence(cluster).periods == ()
 
 
 @pytest.mark.parametrize("built", ["right"], indirect=True)
