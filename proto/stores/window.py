@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from queue import SimpleQueue
@@ -17,6 +19,10 @@ MAX_WINDOW_REQUESTS = 64
 MAX_WINDOW_BYTES = 64 << 20
 #: The most that a single item counts. Larger files are streamed, and four such transfers may overlap.
 MAX_ITEM_BYTES = MAX_WINDOW_BYTES // 4
+#: The transfers in the window are also limited to MIN_TRANSFER_BYTES, plus about as many bytes as have been
+#: transferred in the last TRANSFER_SECONDS. On a slow link, more transfers would delay each other until all of
+#: them time out.
+MIN_TRANSFER_BYTES, TRANSFER_SECONDS = 2 << 20, 2.0
 #: Items in the window, including those that need no request and only wait for their turn.
 MAX_WINDOW_ITEMS = 16_384
 #: How often a waiting job runs its signal handlers and its `on_wait` function.
@@ -28,11 +34,26 @@ class _Call(Generic[Item, Result]):
 
     def __init__(self, function: Callable[[Item], Result], item: Item) -> None:
         self.function, self.item = function, item
+        self.started_at = time.monotonic()
         self.result: Result | None = None
         self.error: BaseException | None = None
         #: Held until the call has ended. A lock costs much less than an Event or a Future.
         self.running = threading.Lock()
         self.running.acquire()
+
+
+class _TransferLimit:
+    """The number of bytes that the link has recently shown it can transfer in about TRANSFER_SECONDS."""
+
+    def __init__(self) -> None:
+        self.bytes: float = MIN_TRANSFER_BYTES
+        self._updated_at = time.monotonic()
+
+    def record_transfer(self, size: int, started_at: float) -> None:
+        now = time.monotonic()
+        earlier = (self.bytes - MIN_TRANSFER_BYTES) * math.exp((self._updated_at - now) / TRANSFER_SECONDS)
+        recent = size * TRANSFER_SECONDS / max(now - started_at, TRANSFER_SECONDS)
+        self.bytes, self._updated_at = MIN_TRANSFER_BYTES + earlier + recent, now
 
 
 class RequestWindow:
@@ -56,6 +77,7 @@ class RequestWindow:
         self._unfinished: dict[_Call[Any, Any], None] = {}  # ordered, so that simulations are repeatable
         self._workers = 0
         self._is_abandoned = False
+        self._limit = _TransferLimit()
 
     def __enter__(self) -> Self:
         return self
@@ -88,7 +110,7 @@ class RequestWindow:
     ) -> Iterator[tuple[Item, Result | None]]:
         """Like `map`, but an item for which `needs_call` is false is yielded in its turn with the result None."""
         window: deque[tuple[Item, int, _Call[Item, Result] | None]] = deque()
-        requests = total = 0
+        requests = total = in_transfer = 0
         source, has_more = iter(items), True
         source_error: Exception | None = None
         failures: list[BaseException] = []
@@ -106,6 +128,7 @@ class RequestWindow:
                 and not failures
                 and requests < MAX_WINDOW_REQUESTS
                 and total < MAX_WINDOW_BYTES
+                and in_transfer < self._limit.bytes
                 and len(window) < MAX_WINDOW_ITEMS
             ):
                 try:
@@ -117,18 +140,20 @@ class RequestWindow:
                 if call is None and not window:
                     yield item, None
                     continue
-                counted = min(size(item), MAX_ITEM_BYTES)
-                window.append((item, counted, call))
-                requests, total = requests + (call is not None), total + counted
+                window.append((item, item_size := size(item), call))
+                total += min(item_size, MAX_ITEM_BYTES)
+                if call is not None:
+                    requests, in_transfer = requests + 1, in_transfer + min(item_size, MAX_ITEM_BYTES)
             if not window:
                 break
-            item, counted, call = window.popleft()
-            total -= counted
+            item, item_size, call = window.popleft()
+            total -= min(item_size, MAX_ITEM_BYTES)
             if call is None:
                 yield item, None
                 continue
             self._wait(call)
-            requests -= 1
+            requests, in_transfer = requests - 1, in_transfer - min(item_size, MAX_ITEM_BYTES)
+            self._limit.record_transfer(item_size, call.started_at)
             if call.error is not None:
                 raise call.error
             yield item, call.result

@@ -1,14 +1,17 @@
 """The window of requests: its bounds, its order, and what happens after a failure."""
 
 import threading
-from itertools import count
+from itertools import count, islice
+from types import SimpleNamespace
 
 import pytest
+from raftstorage.proto.stores import window as window_module
 from raftstorage.proto.stores.window import (
     MAX_ITEM_BYTES,
     MAX_WINDOW_BYTES,
     MAX_WINDOW_ITEMS,
     MAX_WINDOW_REQUESTS,
+    MIN_TRANSFER_BYTES,
     RequestWindow,
 )
 
@@ -38,11 +41,48 @@ def test_a_full_window_of_calls_overlaps_and_results_keep_their_order():
         (1, lambda _: False, 1),
     ],
 )
-def test_the_window_reads_ahead_as_far_as_its_bounds(size, needs_call, admitted):
+def test_the_window_reads_ahead_as_far_as_its_bounds(monkeypatch, size, needs_call, admitted):
+    monkeypatch.setattr(window_module, "MIN_TRANSFER_BYTES", MAX_WINDOW_BYTES)
     source = count()
     with RequestWindow() as window:
         next(window.map_where(needs_call, str, source, lambda _: size))
     assert next(source) == admitted
+
+
+def model_link(monkeypatch, sizes, bytes_per_second):
+    """Send items over a mock link that is 30 ms long, on a mock clock. Return each call's start and end."""
+    clock, calls = SimpleNamespace(now=0.0), []
+    monkeypatch.setattr(window_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+
+    def send():
+        free_at = 0.0
+        for number, size in enumerate(sizes):
+            free_at = max(free_at, clock.now) + size / bytes_per_second
+            calls.append((clock.now, free_at + 0.03))
+            yield number
+
+    class Window(RequestWindow):
+        def _wait(self, call):
+            super()._wait(call)
+            clock.now = max(clock.now, calls[call.item][1])
+
+    with Window() as window:
+        assert len(list(window.map(str, send(), sizes.__getitem__))) == len(sizes)
+    return calls
+
+
+@pytest.mark.parametrize("bytes_per_second", [500_000, 2_000_000, 20_000_000])
+@pytest.mark.parametrize("earlier", [[], [100] * 300, [1 << 30]])
+def test_transfers_do_not_delay_each_other_beyond_a_timeout(monkeypatch, bytes_per_second, earlier):
+    calls = model_link(monkeypatch, [*earlier, *[500_000] * 200], bytes_per_second)
+    # A download abandons a replica after 10 s without a response.
+    assert max(end - start for start, end in islice(calls, len(earlier), None)) < 10
+
+
+@pytest.mark.parametrize("size", [30_000, MIN_TRANSFER_BYTES, 100 << 20])
+def test_the_window_soon_fills_a_fast_link(monkeypatch, size):
+    calls = model_link(monkeypatch, [size] * 300, bytes_per_second=50_000_000)
+    assert calls[-1][1] < 0.2 + 1.01 * 300 * size / 50_000_000
 
 
 def test_items_without_a_call_keep_their_turn():
