@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 
 from raftstorage.proto.settings.upkeep import (
@@ -18,6 +19,8 @@ from raftstorage.proto.util.text import sanitize_text
 
 #: Minimum time between two progress reports.
 PROGRESS_INTERVAL_SECONDS = 1.0
+#: The transfer of one blob counts as progress for as long as it would take at this rate.
+MIN_TRANSFER_BYTES_PER_SECOND = 1 << 20
 
 
 class _Reporter:
@@ -26,12 +29,38 @@ class _Reporter:
     def __init__(self) -> None:
         self._descriptor = os.environ.pop(REPORT_VARIABLE, "")  # child processes do not inherit the pipe
         self._next_progress = 0.0
+        self._transfers_end = 0.0
+        self._transfer_thread: threading.Thread | None = None
+        self._lock = threading.Lock()
 
     def report_progress(self, *_: object) -> None:
         """Report that the command is not hung. Ignores its arguments, so that it fits any progress callback."""
         if self._descriptor and (now := time.monotonic()) >= self._next_progress:
             self._next_progress = now + PROGRESS_INTERVAL_SECONDS
             self._send(PROGRESS_REPORT, "")
+
+    def report_transfer(self, size: int) -> None:
+        """Report progress until a blob of `size` bytes should have been copied.
+
+        An upload is one blocking call, which can take longer than the node waits for a report. The time is
+        limited, so that a hung job is still killed.
+        """
+        if not self._descriptor:
+            return
+        self.report_progress()
+        with self._lock:
+            self._transfers_end = max(self._transfers_end, time.monotonic() + size / MIN_TRANSFER_BYTES_PER_SECOND)
+            if self._transfer_thread is None:
+                self._transfer_thread = threading.Thread(
+                    target=self._report_transfers, name="raftstorage-progress", daemon=True
+                )
+                self._transfer_thread.start()
+
+    def _report_transfers(self) -> None:
+        while True:
+            time.sleep(PROGRESS_INTERVAL_SECONDS)
+            if time.monotonic() < self._transfers_end:
+                self.report_progress()
 
     def report_pass(self, problem: str) -> None:
         """Report a pass over all databases. `problem` is empty if the pass succeeded."""
@@ -59,5 +88,6 @@ def limit_time(now: float) -> float:
 _started_at = time.monotonic()
 _reporter = _Reporter()
 report_progress = _reporter.report_progress
+report_transfer = _reporter.report_transfer
 report_pass = _reporter.report_pass
 report_error = _reporter.report_error

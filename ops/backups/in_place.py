@@ -169,7 +169,7 @@ def _execute(plans: Sequence[RestorePlan]) -> InPlaceResult:
         if not any(plan.objects for plan in plans):
             return InPlaceResult(plans)
         begun = time.monotonic()
-        with _hold_writers([plan.target for plan in plans]):
+        with track_items("committing", "transactions", 1), _hold_writers([plan.target for plan in plans]):
             for plan in plans:
                 plan.catch_up()
                 require_not_filling(plan.target, "restore in place")  # a copy may have begun meanwhile

@@ -13,6 +13,7 @@ from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import BlobInfo, Item, Revision, TransactionHeader
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.supervision import report_transfer
 from raftstorage.proto.stores.window import RequestWindow
 
 #: A blob's digest and size, as `sort_blobs` stores them.
@@ -106,4 +107,5 @@ class BlobPrefetcher:
         latest, self._latest = self._latest, None
         if latest is None or latest[0] is not record:
             raise AssertionError(f"the blob of object {record.oid.hex()} was not downloaded")
+        report_transfer(measure_item(record))  # the caller uploads the blob
         return latest[1]

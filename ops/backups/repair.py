@@ -27,7 +27,7 @@ from raftstorage.ops.backups.source_site import check_history
 from raftstorage.ops.backups.writer import rebuild_segment, recopy_blob
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.ops.output.progress import track_items
-from raftstorage.ops.supervision import report_progress
+from raftstorage.ops.supervision import report_progress, report_transfer
 from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, Z64, previous_tid
 
@@ -223,6 +223,7 @@ class FileCheck:
         """Upload each blob in the sorted `uses` again, from the first revision that the database still has."""
 
         def rewrite(same: list[tuple[bytes, int, bytes, bytes]]) -> bool:
+            report_transfer(same[0][1])
             return any(recopy_blob(self._archive, cluster, oid, tid, digest) for digest, _, tid, oid in same)
 
         blobs = (list(same) for _, same in groupby(map(_BLOB_USE.unpack, uses), key=itemgetter(0)))

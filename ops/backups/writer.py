@@ -39,6 +39,7 @@ from raftstorage.ops.backups.source_site import (
 )
 from raftstorage.ops.connect.ancestry import is_rolled_back, read_position
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.supervision import report_transfer
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.delays import CONFIRMABLE_CAUSES
 from raftstorage.proto.epochs import NO_POSITION, Position
@@ -438,7 +439,8 @@ class _Run:
         return self._packed if self._packed > begin else Z64
 
     def _copy_item_blob(self, item: Item | _BlobRevision) -> bytes:
-        tid, revision, *_ = cast(_BlobRevision, item)
+        tid, revision, size, _ = cast(_BlobRevision, item)
+        report_transfer(size)
         return self.copy_blob(revision.oid, tid)
 
     def copy_blob(self, oid: bytes, tid: bytes) -> bytes:

@@ -315,6 +315,7 @@ class ClusterSource(Source):
     def blob_of(self, record: Any) -> IO[bytes] | None:
         if record.blob is None:
             return None
+        supervision.report_transfer(record.blob.size)
         # the caller closes the file
         file = tempfile.TemporaryFile()  # noqa: SIM115
         try:

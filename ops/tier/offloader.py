@@ -21,7 +21,7 @@ from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.retries import Failure, run_rounds
-from raftstorage.ops.supervision import report_error, report_progress
+from raftstorage.ops.supervision import report_error, report_progress, report_transfer
 from raftstorage.ops.tier.cluster import Epoch, OffloadedBlob, TierCluster
 from raftstorage.ops.tier.errors import Fenced, Halted, NodeCannotRead
 from raftstorage.ops.tier.ownership import Ownership
@@ -367,6 +367,7 @@ class Offloader:
     def _upload(self, connection: Cluster, result: PassResult, blob: OffloadedBlob) -> bool:
         """Upload a blob once its download is verified. Returns False if the blob cannot be downloaded."""
         oid, serial = blob.key.oid, blob.key.serial
+        report_transfer(blob.size)
         with tempfile.TemporaryFile(prefix="raftstorage-offload-") as file:
             try:
                 download(connection, oid, serial, serial, file.fileno(), FileSink)

@@ -57,6 +57,23 @@ def test_a_hung_job_is_killed(run, monkeypatch):
     assert "no progress" in run("signal.pause()")
 
 
+def test_a_large_transfer_counts_as_progress_for_a_limited_time(run, monkeypatch):
+    reports = []
+
+    def on_report(kind, _):
+        reports.append(kind)
+        if len(reports) == 3:  # the job is blocked, and has kept reporting
+            monkeypatch.setattr(module, "SILENCE_SECONDS", 0.5)
+
+    program = (
+        "from raftstorage.ops import supervision; supervision.PROGRESS_INTERVAL_SECONDS = 0.01; "
+        "report_transfer(2 * MIN_TRANSFER_BYTES_PER_SECOND); signal.pause()"
+    )
+    monkeypatch.setattr(module, "SILENCE_SECONDS", 60.0)
+    assert "no progress" in run(program, on_report=on_report)
+    assert len(reports) >= 3
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_a_job_that_uses_too_much_memory_is_killed(run):
     assert "40.0 MiB of memory" in run("data = b'x' * (60 << 20); signal.pause()", memory_bytes=40 << 20)

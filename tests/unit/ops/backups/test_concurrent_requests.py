@@ -16,7 +16,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import blob_name
 from raftstorage.client.backup.stores import DirectoryStore, Unavailable
 from raftstorage.ops import supervision
-from raftstorage.ops.backups import writer
+from raftstorage.ops.backups import reads, repair, writer
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output import progress
@@ -213,6 +213,16 @@ def test_a_job_fills_its_window_and_reports_each_blob(
     marks = sorted({0, *reports, len(overlap.names)})
     assert max(after - before for before, after in pairwise(marks)) <= WINDOW
     assert verify(site.open()) == []
+
+
+@pytest.mark.parametrize("prepare", [prepare_backup, prepare_try, prepare_secondary, prepare_repair])
+def test_a_supervised_job_announces_each_blob_that_it_uploads(site, monkeypatch, prepare):
+    job, sizes = prepare(site), []
+    for module in (reads, repair, writer):
+        monkeypatch.setattr(module, "report_transfer", sizes.append)
+    job()
+    assert len(sizes) == BLOBS
+    assert min(sizes) >= len(b"blob-0") * 100
 
 
 def test_uploads_stay_between_the_manifests_of_their_segment(site, intercept, monkeypatch):
