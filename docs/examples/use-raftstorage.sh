@@ -21,14 +21,15 @@ function keep_in_uri(parameter) {
     fail("the setting " key " would be lost. Remove it, and add ?" parameter " to RAFTSTORAGE_URI")
 }
 function drop_setting() {
-    is_off = tolower($2) ~ /^(false|no|off)$/
+    is_off = value ~ /^(false|no|off)$/
     if (key == "read-only" && !is_off) keep_in_uri("read_only=true")
-    else if (key == "pack-gc" && tolower($2) !~ /^(true|yes|on)$/) keep_in_uri("pack_gc=false")
+    else if (key == "pack-gc" && value !~ /^(true|yes|on)$/) keep_in_uri("pack_gc=false")
     else if (key != "" && key !~ /^(#|<\/)/) dropped = dropped " " key  # a value may be a password
 }
 function add_storage() { storages++; for (level = 1; level <= depth; level++) is_wrapper[level] = 1 }
 
-{ key = tolower($1); name = key; gsub(/[<>\/]/, "", name) }
+{ key = tolower($1); value = tolower($2); sub(/\r/, "", key); sub(/\r/, "", value) }  # a line may end with CRLF
+{ name = key; gsub(/[<>\/]/, "", name) }
 !in_main { in_main = /^[ \t]*<zodb_db main>/; print; next }
 key ~ /^<\/zodb_db/ { in_main = 0 }
 old_storage { drop_setting(); if (key ~ /^<\// && name == old_storage) old_storage = ""; next }

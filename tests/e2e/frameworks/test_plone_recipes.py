@@ -17,6 +17,7 @@ INCLUDE = "%include package:raftstorage.client:zope.conf"
 FILESTORAGE = "<filestorage>\n path Data.fs\n</filestorage>"
 STORAGES = {
     "filestorage": FILESTORAGE,
+    "crlf": "<filestorage>\r\n path Data.fs\r\n read-only false\r\n</filestorage>\r",
     "blobstorage": f"<blobstorage>\n blob-dir blobs\n{FILESTORAGE}\n</blobstorage>",
     "zeo": "<zeoclient>\n server zeo:8100\n</zeoclient>",
     "clientstorage": "%import ZEO\n<clientstorage>\n server zeo:8100\n</clientstorage>",
