@@ -42,6 +42,10 @@ CALL_OVERLAPS = (1, 0)
 #: attempts follow. If a load balancer chooses at random among three backends, all seven attempts reach the same
 #: backend in one of 2,187 dials.
 CONNECTION_OVERLAPS = (*CALL_OVERLAPS, 6, 0, 0, 0)
+#: Once a gRPC proxy has revealed itself, silence more likely means a hung backend than a slow node.
+PROXIED_CALL_OVERLAPS = CALL_OVERLAPS * 3
+#: How many copies of a read that needs one particular node may reach other nodes behind a gRPC proxy.
+MAX_MISDIRECTED_CALLS = 12
 #: A read's deadline exceeds its time limit by this much, because the limit does not count time in which this
 #: process could not run. The deadline ends the copies of the call that nobody waits for.
 DEADLINE_MARGIN_SECONDS = 30.0
@@ -88,7 +92,7 @@ class AdminChannel:
         return self._channel.is_open
 
     async def read(
-        self, method: str, request: Any, seconds: float, accepts: Callable[[Any], bool] = lambda reply: True
+        self, method: str, request: Any, seconds: float, accepts: Callable[[Any], bool] | None = None
     ) -> Any:
         """Call a method that changes nothing, and return the first response that `accepts` returns True for.
 
@@ -99,14 +103,21 @@ class AdminChannel:
         return await self.read_first(start_call, seconds, accepts)
 
     async def read_first(
-        self, start_call: Callable[[], Awaitable[Any]], seconds: float, accepts: Callable[[Any], bool]
+        self,
+        start_call: Callable[[], Awaitable[Any]],
+        seconds: float,
+        accepts: Callable[[Any], bool] | None = None,
     ) -> Any:
         """Like `read`, for the calls that `start_call` makes."""
+
+        overlaps = [*(PROXIED_CALL_OVERLAPS if self._channel.has_proxy else CALL_OVERLAPS)]
 
         async def call(attempt: Attempt[str, Any]) -> Any:
             attempt.start_step(seconds, self._overlap_seconds if self.may_be_shared else math.inf)
             started = time.monotonic()
-            if not accepts(reply := await start_call()):
+            reply = await start_call()
+            if accepts is not None and not accepts(reply):
+                overlaps[:] = PROXIED_CALL_OVERLAPS
                 raise _OtherNode
             self._overlap_seconds = 2 * (time.monotonic() - started)  # a slow node gets no copies of later calls
             return reply
@@ -116,10 +127,16 @@ class AdminChannel:
 
         failures: dict[str, Exception] = {}
         with suppress(NoConnection):
-            ways = [self.address]
-            return (
-                await dial_first(ways.copy, call, failures, may_differ=may_differ, overlaps=CALL_OVERLAPS)
-            ).result
+            calling = dial_first(
+                lambda: [self.address],
+                call,
+                failures,
+                may_differ=may_differ,
+                overlaps=overlaps,
+                gap_seconds=0.0,
+                max_failures=dialing.MAX_FAILURES_PER_WAY if accepts is None else MAX_MISDIRECTED_CALLS,
+            )
+            return (await calling).result
         if isinstance(error := failures[self.address], TimeoutError):
             reason = f"the node is slow: it accepted the connection, but did not respond in {seconds:.3g} s"
             raise rpc_error(reason, grpc.StatusCode.DEADLINE_EXCEEDED)
@@ -253,7 +270,7 @@ async def _identify(
         return channel.stub.Identify(admin_pb2.IdentifyRequest(), timeout=seconds + DEADLINE_MARGIN_SECONDS)
 
     try:
-        reply = await channel.read_first(start_call, seconds, lambda reply: True)
+        reply = await channel.read_first(start_call, seconds)
     except NotSent as error:
         # grpcio has no typed errors for a failed TLS handshake, so find the cause with a session's transport.
         async with open_channel(path, access, dns_timeout=seconds, step_seconds=seconds):

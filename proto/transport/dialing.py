@@ -41,12 +41,14 @@ SocketAddress = tuple[str, int]
 CONNECT_TIMEOUT_SECONDS = 3.0
 #: How long an attempt runs before the next attempt starts.
 ATTEMPT_DELAY_SECONDS = 0.25
-#: The minimum time between the starts of two attempts, as in RFC 8305.
+#: The minimum time between the starts of two connections, as in RFC 8305.
 MIN_ATTEMPT_GAP_SECONDS = 0.01
 #: A schedule of overlapping attempts on one way. Its nth number says for how many redial delays n running attempts
-#: must be silent before another starts. Doubling suits a caller that dials again if all attempts fail.
+#: must be silent before another starts. With 0, that attempt starts together with the previous attempt. Doubling
+#: suits a caller that dials again if all attempts fail.
 DOUBLING_OVERLAPS = (1, 2, 4)
-#: How many attempts on one way may fail, and the pause after the first failure. The pause doubles.
+#: How many attempts on one way may fail, and the pause after the first failure. The pause doubles, up to
+#: ATTEMPT_DELAY_SECONDS.
 MAX_FAILURES_PER_WAY, FAILURE_PAUSE_SECONDS = 4, 0.025
 #: While a step has a time limit, a dial checks for new ways at least once in this many attempt delays.
 MAX_TICK_DELAYS = 4
@@ -130,6 +132,8 @@ async def dial_first(
     *,
     may_differ: Callable[[Exception], bool] = lambda error: False,
     overlaps: Sequence[int] = DOUBLING_OVERLAPS,
+    gap_seconds: float = MIN_ATTEMPT_GAP_SECONDS,
+    max_failures: int = MAX_FAILURES_PER_WAY,
 ) -> Attempt[W, T]:
     """Return the first attempt whose handshake succeeds, with its connection open. Closes all other attempts.
 
@@ -140,12 +144,14 @@ async def dial_first(
             and registers what it opens with `Attempt.resources`.
         failures: Receives the error of each way that has failed. A step that took too long is a TimeoutError.
         may_differ: Returns whether to repeat an attempt that has this error, after a pause.
-        overlaps: When to overlap silent attempts on one way; see DOUBLING_OVERLAPS.
+        overlaps: When to overlap silent attempts on one way; see DOUBLING_OVERLAPS. It may grow meanwhile.
+        gap_seconds: The minimum time between the starts of two attempts.
+        max_failures: How many attempts on one way may have an error that may differ.
 
     Raises:
         NoConnection: All ways have failed.
     """
-    return await _Dialer(ways, handshake, failures, may_differ, overlaps).run()
+    return await _Dialer(ways, handshake, failures, may_differ, overlaps, gap_seconds, max_failures).run()
 
 
 class _Dialer(Generic[W, T]):
@@ -158,9 +164,12 @@ class _Dialer(Generic[W, T]):
         failures: dict[W, Exception],
         may_differ: Callable[[Exception], bool],
         overlaps: Sequence[int],
+        gap_seconds: float,
+        max_failures: int,
     ) -> None:
         self._ways, self._handshake, self._failures = ways, handshake, failures
-        self._may_differ, self._overlaps = may_differ, overlaps
+        self._may_differ, self._overlaps, self._gap_seconds = may_differ, overlaps, gap_seconds
+        self._max_failures = max_failures
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
@@ -178,8 +187,7 @@ class _Dialer(Generic[W, T]):
         return self._elapsed + min(self._loop.time() - self._ticked_at, self._tick_seconds)
 
     def _on_step(self) -> None:
-        is_next_due = any(self._find_due_time(each.way) <= self._clock() for each in self._running)
-        if is_next_due or self._tick_seconds > ATTEMPT_DELAY_SECONDS:
+        if self._tick_seconds > ATTEMPT_DELAY_SECONDS:
             self._changed.set()
 
     def _choose_tick_seconds(self, usable: Sequence[W]) -> float:
@@ -247,10 +255,13 @@ class _Dialer(Generic[W, T]):
         attempt: Attempt[W, T] = Attempt(way, self._clock, self._on_step)
         now = self._loop.time()
         pause = FAILURE_PAUSE_SECONDS * 2 ** (self._failed[way] - 1) if self._failed[way] else 0.0
-        self._last_start = max(now + pause, self._last_start + MIN_ATTEMPT_GAP_SECONDS)
+        self._last_start = max(now + min(pause, ATTEMPT_DELAY_SECONDS), self._last_start + self._gap_seconds)
         self._started[way] += 1
         self._running[attempt] = self._loop.create_task(self._run_attempt(attempt, self._last_start - now))
         self._tasks.append(self._running[attempt])
+        running = sum(each.way == way for each in self._running)
+        if running <= len(self._overlaps) and not self._overlaps[running - 1]:
+            self._start_attempt(way)
 
     def _expire(self) -> None:
         """Give up on each way with an overdue step. Its attempts that are at another step continue."""
@@ -271,7 +282,7 @@ class _Dialer(Generic[W, T]):
                     attempt.resources = attempt.resources.pop_all()
         except Exception as error:
             self._failed[way] += 1
-            if self._failed[way] >= MAX_FAILURES_PER_WAY or not self._may_differ(error):
+            if self._failed[way] >= self._max_failures or not self._may_differ(error):
                 self._failures.setdefault(way, error)
         except asyncio.CancelledError:
             if attempt in self._running:  # the handshake was cancelled from within, and not by the dialer

@@ -54,6 +54,8 @@ class GrpcioChannel:
         self.responded = asyncio.Event()
         #: Becomes False once the connection is known to be lost. The channel never gets another connection.
         self.is_open = True
+        #: Becomes True once a response has had a `server` header, which nginx and Envoy add, and nodes never send.
+        self.has_proxy = False
         self._channel: Any = channel
         self._metadata = tuple(metadata.items())
         self._running: set[asyncio.Future[Any]] = set()  # one future for each thread
@@ -62,7 +64,9 @@ class GrpcioChannel:
         invoke = self._channel.unary_unary(method, request_serializer, response_deserializer)
 
         async def ask(request: Any, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - grpcio's name
-            return await self._run_in_thread(partial(invoke, request, timeout, self._metadata))
+            response, call = await self._run_in_thread(partial(invoke.with_call, request, timeout, self._metadata))
+            self.has_proxy |= any(name == "server" for name, _ in call.initial_metadata() or ())
+            return response
 
         return ask
 
