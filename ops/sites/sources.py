@@ -419,7 +419,7 @@ class BackupSource(Source):
             part = self._next_part(done)
             if part.restorable_from > done:
                 yield part.restorable_from
-            for each in group_transactions(self._items(part, done)):
+            for each in group_transactions(self._items(part, done, last)):
                 if isinstance(each, PackEvent):
                     yield from _convert_pack_event(each, last)
                 elif each.tid > last:
@@ -441,11 +441,14 @@ class BackupSource(Source):
         parts = [part for part in self._open_archive().manifest.parts if part.after <= last < part.last]
         return min(parts, key=lambda part: (max(part.restorable_from, last), part.size))
 
-    def _items(self, part: SegmentInfo, last: bytes) -> Iterator[Item]:
-        """Iterate over a segment's items from transaction `last` on, to include the pack events that follow it."""
+    def _items(self, part: SegmentInfo, start: bytes, last: bytes) -> Iterator[Item]:
+        """Iterate over a segment's items from transaction `start` on, to include the pack events that follow it.
+
+        The blobs of the transactions after `last` are downloaded.
+        """
         archive = self._open_archive()
         segment = archive.segment(part)
-        items = segment.read_all() if part.after == last else segment.items(last, part.last)
+        items = segment.read_all() if part.after == start else segment.items(start, part.last)
         return self._blobs.read_ahead(archive, part, items, last)
 
     def blob_of(self, record: Any) -> IO[bytes] | None:
