@@ -19,7 +19,7 @@ def split_addresses(addresses: str) -> list[str]:
         directory = shlex.quote(addresses.strip().removeprefix(EMBEDDED_PREFIX) or "DIR")
         raise ValueError(
             f"this command needs a node that listens on a port: run `raftstorage serve --dir {directory}`, then "
-            "repeat the command with --database 127.0.0.1:7441"
+            "repeat the command with --cluster 127.0.0.1:7441"
         )
     result = [part.strip() for part in addresses.split(",") if part.strip()]
     for address in result:

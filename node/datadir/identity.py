@@ -71,7 +71,7 @@ def describe_process(process: int | None) -> str:
         words = Path(f"/proc/{process}/cmdline").read_bytes().decode(errors="replace").split("\0")
         if DAEMON_MODULE in words[:-2]:
             address = shlex.quote(f"embedded:{words[words.index(DAEMON_MODULE) + 1]}")
-            return f": {process} (a daemon; `raftstorage clients --database {address}` lists its clients)"
+            return f": {process} (a daemon; `raftstorage clients --cluster {address}` lists its clients)"
         command = "".join(each for each in " ".join(words[:MAX_COMMAND_WORDS]).strip() if each.isprintable())
     parent = ", the parent of this process" if process == os.getppid() else ""
     return f": {process}{command and f' ({command})'}{parent}"

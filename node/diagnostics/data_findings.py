@@ -37,7 +37,7 @@ def check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         name = "" if reply.databases and not database.number else database.name
         location = join_database(leader.address or "HOST:PORT", name)
         # Without the name, the command in the advice would act on the default database.
-        option = "" if is_default_name(name) else f" --database {location}"
+        option = "" if is_default_name(name) else f" --cluster {location}"
         for finding in (
             *check_refusal(database, location, adviser, is_any_writable=is_any_writable),
             *check_subscribers(database, cluster_time(reply), option),
@@ -54,7 +54,9 @@ def check_refusal(
     refusal, used = find_refusal(database), database.bytes + database.offloaded_bytes
     if refusal == "fenced":
         site, is_default = database.followed.site, is_default_name(database.name) or not database.number
-        follow = adviser.choose(f"run raftstorage follow SITE --to {location}", chart="set the value follow.site")
+        follow = adviser.choose(
+            f"run raftstorage follow SITE --cluster {location}", chart="set the value follow.site"
+        )
         drop = "" if is_default else f". If it has moved for good: raftstorage database drop {database.name}"
         yield Finding(
             f"commits are refused, because {site} has taken over and has fenced this site",
@@ -112,8 +114,8 @@ def check_site(
             yield Finding(
                 f"the commits here after {found.common.hex()} are missing from {found.site}, which is "
                 "now the primary site",
-                f"list them with raftstorage log {since} -n 0 --database {location}, save them "
-                f"with raftstorage export only.fs --blob-dir only.blobs {since} --from "
+                f"list them with raftstorage log {since} -n 0 --cluster {location}, save them "
+                f"with raftstorage export only.fs --blob-dir only.blobs {since} --cluster "
                 f"{location}, and repeat the changes that you need on the primary site",
             )
     elif error := get_replication_error(found):

@@ -26,7 +26,7 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     for database in list_databases(find_current_reply(statuses)):
         # Without the name, `unsubscribe` would act on the default database.
         address = join_database((leader and leader.address) or "HOST:PORT", database.name)
-        option = f" --database {address}" if database.number else ""
+        option = f" --cluster {address}" if database.number else ""
         for held in database.held_jobs:
             delay = Delay(cause=cast(Delay.Cause, held.cause), seconds=held.seconds)
             if held.job == ALL_JOBS:

@@ -142,11 +142,11 @@ def _check_split_brain(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     replies, leader = list_replies(statuses), find_leader_reply(statuses)
     if not replies:
-        advice = "check the network, and start any node that is down. To query other nodes, use --database"
+        advice = "check the network, and start any node that is down. To query other nodes, use --cluster"
         if denied := next((status for status in statuses if status.denied), None):
             advice = _denial_advice(denied, statuses)
         elif all(status.has_exited for status in statuses):
-            advice = "start the nodes, or give other addresses with --database"
+            advice = "start the nodes, or give other addresses with --cluster"
         if any(map(_is_waiting_to_join, statuses)):
             advice = "start the other nodes. Each node's log lists the nodes that it is waiting for"
             if any(map(_find_join_problem, statuses)):
@@ -154,7 +154,7 @@ def _check_leadership(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             yield Finding("there is no cluster yet", advice, grave=True)
             return
         if all(DNS_ERROR in status.error for status in statuses):
-            advice = "give the nodes' addresses with --database"
+            advice = "give the nodes' addresses with --cluster"
         yield Finding(describe_no_reply(statuses), advice, grave=True)
     elif leader is None and (known := max(reply.leader_id for reply in replies)):
         if any(reply.node_id == known for reply in replies):

@@ -22,7 +22,7 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
     """Create the option that names a command's database. The command receives addresses or embedded:DIR.
 
     Args:
-        flags: Spellings in addition to --database.
+        flags: Old spellings of --cluster that only this command has.
         role: The start of the help text.
         changes: The command changes data, so it prints the database if that comes from RAFTSTORAGE_URI.
         target: The command writes into the database, which must never come from RAFTSTORAGE_URI.
@@ -34,11 +34,11 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
         name = parameter.name or ""
         if _is_from(context, name, "ENVIRONMENT"):
             if context.parent is not None and _is_from(context.parent, name, "COMMANDLINE"):
-                return str(context.parent.params[name])  # as in `clients --database A end ID`
+                return str(context.parent.params[name])  # as in `clients --cluster A end ID`
             if changes:
                 _announce(value)
         elif target and value and _is_from(context, name, "DEFAULT") and os.environ.get(URI_VARIABLE):
-            echo(f"{URI_VARIABLE} is never the target of this command: using {value}. See --to", err=True)
+            echo(f"{URI_VARIABLE} is never the target of this command: using {value}. See --cluster", err=True)
         if changes or target:
             _check_uri_restrictions(value, is_pack=context.info_name == "pack")
         return apply_uri(value)
@@ -184,7 +184,7 @@ def _create_argument() -> Any:
     @app.command()
     def declare(
         database: Annotated[
-            str | None, typer.Argument(metavar="DB", expose_value=False, help="Same as --database.")
+            str | None, typer.Argument(metavar="DB", expose_value=False, help="Same as --cluster.")
         ] = None,
     ) -> None: ...
 
@@ -192,13 +192,13 @@ def _create_argument() -> Any:
 
 
 class DatabaseCommand(TyperCommand):
-    """A command whose --database may also be given as an argument, unless it has other arguments."""
+    """A command whose --cluster may also be given as an argument, unless it has other arguments."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self._option = None
         if not any(each.param_type_name == "argument" for each in self.params):
-            self._option = next((each for each in self.params if "--database" in each.opts), None)
+            self._option = next((each for each in self.params if "--cluster" in each.opts), None)
         if self._option is not None:
             self.params.insert(0, _create_argument())
 
@@ -208,13 +208,13 @@ class DatabaseCommand(TyperCommand):
             if isinstance(database := given.get("database"), str):
                 if self._option.name in given and not ctx.resilient_parsing:
                     ctx.fail(f"The database is given twice: as the argument {database!r}, and as an option")
-                args = ["--database", database, *args]
+                args = ["--cluster", database, *args]
         return super().parse_args(ctx, args)
 
 
 class DatabaseGroup(TyperGroup):
-    """A group that is also a command, and whose --database may be given as its first argument."""
+    """A group that is also a command, and whose --cluster may be given as its first argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         is_database = bool(args) and ":" in args[0] and not args[0].startswith("-")
-        return super().parse_args(ctx, ["--database", *args] if is_database else args)
+        return super().parse_args(ctx, ["--cluster", *args] if is_database else args)

@@ -11,8 +11,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-#: Flags that keep working, but that help and messages do not name.
-OLD_SPELLINGS = ("--addresses", "--wait-timeout", "--without-answer")
+#: Flags that keep working, but that help and messages do not name if their option has another flag.
+OLD_SPELLINGS = ("--addresses", "--database", "--from", "--to", "--wait-timeout", "--without-answer")
 #: Placeholders for the Python types that Typer would show.
 _PLACEHOLDERS = {"int": "N", "float": "NUMBER", "str": "TEXT", "list[str]": "TEXT", "path": "PATH", "file": "FILE"}
 _UNITS_BY_COUNT_PER_DAY = {1: "d", 24: "h", 1440: "m", 86400: "s"}
@@ -35,7 +35,7 @@ def _describe_parameter(shown: Any, ctx: Any) -> tuple[str, str]:
     """Return a parameter's line in the help. `shown` is a copy of the parameter, which only the help uses."""
     if shown.param_type_name == "argument":
         return (shown.metavar or shown.name).upper(), shown.get_help_record(ctx)[1]
-    shown.opts = [flag for flag in shown.opts if flag not in OLD_SPELLINGS]
+    shown.opts = [flag for flag in shown.opts if flag not in OLD_SPELLINGS] or shown.opts
     if not shown.is_flag:
         shown.metavar, shown.default = format_placeholder(shown), format_default(shown) or None
     return tuple(shown.get_help_record(ctx))

@@ -150,7 +150,9 @@ def restore_to_directory(
         except DatabasesRefused as error:
             refused = error.reasons
             if sources[0].name in refused:
-                raise DatabasesRefused(refused, "Nothing was restored: use --to for the other databases") from None
+                raise DatabasesRefused(
+                    refused, "Nothing was restored: use --cluster for the other databases"
+                ) from None
             for name in refused:
                 catalog.drop(name, force=True)
         node.stop_all(STOP_TIMEOUT_SECONDS)

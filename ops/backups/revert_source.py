@@ -42,7 +42,7 @@ class RevertSource:
         if self._common_tid == Z64 and not force:
             raise CommandError(
                 f"{self._refusal}: it appears to be a backup of another database, whose object ids belong to "
-                "other objects. Nothing was changed. Check --backup and --database. `raftstorage backup list` "
+                "other objects. Nothing was changed. Check --backup and --cluster. `raftstorage backup list` "
                 "shows the location of each database's backup"
             )
 

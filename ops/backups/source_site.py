@@ -58,7 +58,7 @@ class SourceState(NamedTuple):
         if self.role.stopped:
             raise SourceFenced(
                 "cannot back up the current database: this site is fenced (stopped), and writes go to "
-                f"{self.role.site}. Run the backup with --from {self.role.site}"
+                f"{self.role.site}. Run the backup with --cluster {self.role.site}"
             )
 
     def describe_lag(self) -> str:
@@ -140,7 +140,7 @@ def require_adopted(archive: Archive, cluster: Cluster) -> None:
             f"cannot continue the backup in {archive.store.name}: this cluster was recovered or copied from the "
             "one that is backed up there, which may still be running. Back a test copy up to another location. "
             "If this cluster replaces the original, run `raftstorage backup adopt "
-            f"{shlex.quote(archive.store.name)} --from ADDRESSES` once"
+            f"{shlex.quote(archive.store.name)} --cluster ADDRESSES` once"
         )
 
 
@@ -166,7 +166,7 @@ def check_ancestry(archive: Archive, cluster: Cluster, position: Position) -> Po
     if is_superseded(manifest, cluster):
         raise BackupError(
             f"cannot continue the backup in {location}: it was continued from a site that was promoted after "
-            "this site's primary. Run the backup with --from naming the current primary site"
+            "this site's primary. Run the backup with the current primary site as --cluster"
         )
     find = partial(find_in_cluster, cluster)
     ancestry = compare(manifest.position, position, find, is_same_timeline=_is_same_timeline(manifest, cluster))

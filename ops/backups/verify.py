@@ -130,7 +130,7 @@ def check_references(archive: Archive, source: str, wait_timeout: float) -> int:
     with count_items("checking missing objects", "references", dangling) as references:
         suspects = find_suspects(references)
         batch = list(islice(suspects, MISSING_OBJECTS_PER_BATCH))
-        advice = "If the database has the same dangling reference, add --from to confirm that"
+        advice = "If the database has the same dangling reference, add --cluster to confirm that"
         if batch and source:
             advice = "The database may have that object. Run the backup again, or else start a new backup"
             with open_cluster(source, "backup", wait_timeout) as cluster:

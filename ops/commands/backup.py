@@ -43,7 +43,7 @@ def _is_one_edit_apart(first: str, second: str) -> bool:
 backup_app = typer.Typer(
     cls=_BackupGroup,
     no_args_is_help=True,
-    help="Create and manage backups. To create one: raftstorage backup LOCATION --from HOST:PORT.",
+    help="Create and manage backups. To create one: raftstorage backup LOCATION --cluster HOST:PORT.",
 )
 
 

@@ -77,7 +77,7 @@ def _open(
     check_addresses(addresses)
     nodes, name = split_database(addresses)
     if name and not is_default_name(name):
-        raise CommandError(f"a blob store serves all databases of a cluster: use --from {nodes}", 2)
+        raise CommandError(f"a blob store serves all databases of a cluster: use --cluster {nodes}", 2)
     try:
         store = open_blob_store(location)
     except StoreError as error:

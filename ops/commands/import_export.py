@@ -91,7 +91,7 @@ def import_(
         outcome.notes.append(
             f"this database refers to objects in other databases: {names}. "
             "A pack of one of those databases would delete objects that only this database refers to. After the "
-            "last import of each, and before its first pack, run `raftstorage keep-garbage --database ADDRESSES` "
+            "last import of each, and before its first pack, run `raftstorage keep-garbage --cluster ADDRESSES` "
             "with its addresses"
         )
     _print_result(outcome, "imported", as_json)

@@ -56,7 +56,7 @@ def restore(
     ] = False,
     wait_timeout: ClusterTimeout = 30.0,
     in_place: Annotated[
-        bool, typer.Option("--in-place", help="Return the live database --to to that time, in a new transaction.")
+        bool, typer.Option("--in-place", help="Return a live database to that time, in a new transaction.")
     ] = False,
     with_: WithOption = None,
     dry_run: Annotated[
@@ -89,8 +89,8 @@ def restore(
     With --in-place, applications keep running, and the restore can be undone. This requires the operator role.
 
     Otherwise the result is a new, independent database. Run it with `raftstorage serve --dir`; nodes with empty
-    directories can then join it. An interrupted restore with --to resumes when you run it again. To read a backup
-    without restoring it, open "backup:LOCATION?at=TIME".
+    directories can then join it. An interrupted restore with --cluster resumes when you run it again. To read a
+    backup without restoring it, open "backup:LOCATION?at=TIME".
     """
     from raftstorage.ops.backups.gc_mark import has_backup_mark
     from raftstorage.ops.backups.restore import is_empty_directory
@@ -104,16 +104,18 @@ def restore(
     from raftstorage.ops.commands.restore_in_place import run_in_place
 
     if (directory is None) == (not to):
-        raise CommandError("give either --dir, for a new data directory, or --to, for a running cluster", 2)
+        raise CommandError("give either --dir, for a new data directory, or --cluster, for a running cluster", 2)
     if initial and (in_place or storage or not to):
-        raise CommandError("--initial cannot be combined with --dir, --storage or --in-place: use --to", 2)
+        raise CommandError("--initial cannot be combined with --dir, --storage or --in-place: use --cluster", 2)
     all_ = all_ or initial
     if all_ and storage:
         raise CommandError("--all cannot be combined with --storage: remove one of them", 2)
     if (with_ or dry_run) and not in_place:
         raise CommandError("--with and --dry-run require --in-place", 2)
     if in_place and (all_ or not to):
-        raise CommandError("--in-place cannot be combined with --dir or --all: use --to, and --with for others", 2)
+        raise CommandError(
+            "--in-place cannot be combined with --dir or --all: use --cluster, and --with for others", 2
+        )
     if with_ and storage:
         raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
     if at:

@@ -73,7 +73,7 @@ def run_in_place(
         text = (
             f"restored {format_count(sum(plan.objects for plan in plans), 'object')} in transaction {tid.hex()}, "
             f"and held writers for {held_seconds:.1f} s\n"
-            f"to reverse the restore: raftstorage undo {tid.hex()} --database {databases[0]}{others}"
+            f"to reverse the restore: raftstorage undo {tid.hex()} --cluster {databases[0]}{others}"
         )
     else:
         text = "dry run: nothing was changed" if dry_run else "nothing differs, so nothing was changed"

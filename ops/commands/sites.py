@@ -177,7 +177,7 @@ def _unfence(cluster: Cluster, role: SiteRole, addresses: str, connect: Connect,
     site = find_primary(role.site, connect).address
     if not force:
         back = (
-            f"run `raftstorage follow {shlex.quote(site)} --to {addresses}`, then promote again"
+            f"run `raftstorage follow {shlex.quote(site)} --cluster {addresses}`, then promote again"
             if cluster.read_point() <= role.common
             else "save the commits that only this cluster has (see `raftstorage status`), replicate to an "
             "empty cluster, and promote that cluster"
@@ -263,7 +263,7 @@ def _promote_secondary(
             raise CommandError(
                 f"{site} is fenced, but not all its transactions have been replicated yet ({failure}). Run "
                 "this command again. To make that site accept writes again, run `raftstorage promote "
-                f"--database {shlex.quote(site)} --force`"
+                f"--cluster {shlex.quote(site)} --force`"
             )
         case Decision.SUPERSEDED:
             raise CommandError(
@@ -361,8 +361,8 @@ def _format_refusal(cluster: Cluster, error: Exception, primary: str, *, is_conf
         advice = "Name the nodes of the primary site with --site"
     else:
         advice = (
-            f"To keep this cluster as a secondary site, run `raftstorage follow {quoted} --to {addresses}` "
-            f"(or change `serve --follow`). To switch over to this cluster, run `raftstorage promote --database "
+            f"To keep this cluster as a secondary site, run `raftstorage follow {quoted} --cluster {addresses}` "
+            f"(or change `serve --follow`). To switch over to this cluster, run `raftstorage promote --cluster "
             f"{addresses} --site {quoted}`"
         )
         if is_confirmed:
@@ -370,7 +370,7 @@ def _format_refusal(cluster: Cluster, error: Exception, primary: str, *, is_conf
         else:
             advice = (
                 f"{primary} may accept writes. If its promotion was interrupted, first run `raftstorage promote "
-                f"--database {quoted}`. {advice}"
+                f"--cluster {quoted}`. {advice}"
             )
     return (
         f"cannot promote this cluster: {error}. {advice}. `--force` promotes it regardless; two sites may then "

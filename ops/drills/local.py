@@ -208,7 +208,7 @@ class TwoSites:
 
     def inject(self, fault: Fault, names: Sequence[str]) -> bytes | None:
         old, new = self._primary, self._secondary
-        arguments = ["promote", "--addresses", new.addresses]
+        arguments = ["promote", "--cluster", new.addresses]
         if fault is Fault.LOSE_SITE:
             old.wipe()
             arguments += ["--force", "--gone", f"--wait-timeout={PROMOTE_TIMEOUT_SECONDS}"]
@@ -230,7 +230,7 @@ class TwoSites:
         begun, cluster = time.time(), self._secondary
         log = cluster.directory / "follow.log"
         with log.open("wb") as file:
-            arguments = ["follow", self._primary.addresses, "--to", cluster.addresses]
+            arguments = ["follow", self._primary.addresses, "--cluster", cluster.addresses]
             program = self._replicator.enter_context(_spawn_cli(arguments, stdout=file, stderr=file))
         self._replicator.callback(program.kill)
         while cluster.status(cluster.wait_ready()).followed.complete < begun:

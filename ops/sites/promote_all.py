@@ -196,7 +196,7 @@ class ClusterPromotion:
             elif each not in switchovers:
                 echo(
                     f"warning: the database {each.name} does not exist at {source.site}, and stays read-only. "
-                    f"Drop it, or run `raftstorage promote --database {each.location}`",
+                    f"Drop it, or run `raftstorage promote --cluster {each.location}`",
                     err=True,
                 )
         if switchovers:

@@ -333,7 +333,7 @@ class ClusterSource(Source):
         return (
             f"the source site is fenced in favour of {role.site}. If that is this cluster, no site "
             "accepts writes: run raftstorage promote here again. Otherwise run raftstorage follow "
-            f"{shlex.quote(role.site)} --to THIS_CLUSTER"
+            f"{shlex.quote(role.site)} --cluster THIS_CLUSTER"
         )
 
     def count_lag(self, last: bytes) -> int:

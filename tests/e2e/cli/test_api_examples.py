@@ -37,7 +37,7 @@ def test_example_prints_what_the_page_shows(name, shared_cluster, tmp_path, impo
     if name == "BackupStorage":
         with open_database(f"raftstorage://{address}") as db:
             db.run(lambda connection: connection.root().update(greeting="hello"))
-        assert run_command("backup", str(tmp_path / "backup"), "--from", address, timeout=120).returncode == 0
+        assert run_command("backup", str(tmp_path / "backup"), "--cluster", address, timeout=120).returncode == 0
     source = f"{EXAMPLES['setup']}\n{EXAMPLES[name]}\n".replace("127.0.0.1:7441", address)
     test = doctest.DocTestParser().get_doctest(source, {}, name, None, 0)
     try:

@@ -1,4 +1,4 @@
-"""`backup --all`, the other `backup` commands on its result, and `restore` with --all, --storage and --to."""
+"""`backup --all`, the other `backup` commands on its result, and `restore` with --all, --storage and --cluster."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ def read_all(nodes: str) -> dict[str, tuple[str, ...]]:
 def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(nodes: str, tmp_path: Path) -> None:
     location = tmp_path / "backup"
     transfer(nodes, "second", "1", "shop")
-    run("backup", location, "--from", nodes)
+    run("backup", location, "--cluster", nodes)
     run("database", "rename", "1", "main", "--addresses", nodes)
     tid = transfer(nodes, "third", "main", "blog")
     transfer(nodes, "fourth", "shop", "blog")
-    assert run_json("backup", location, "--from", nodes, "--all")["databases"]["main"]["transactions"] == 1
-    assert "Add --all" in run("backup", location, "--from", nodes, "--keep", "0d")
+    assert run_json("backup", location, "--cluster", nodes, "--all")["databases"]["main"]["transactions"] == 1
+    assert "Add --all" in run("backup", location, "--cluster", nodes, "--keep", "0d")
     assert "consistent up to" in run("backup", "verify", location)
-    run("backup", "try", location, "--from", nodes, "--all")
+    run("backup", "try", location, "--cluster", nodes, "--all")
     assert all(each.copies[0].tried for each in Catalog(nodes).list().databases)
 
     run("restore", location, "--all", "--at", format_tid_time(tid), "--dir", tmp_path / "all")
@@ -89,7 +89,7 @@ def test_a_restore_into_a_cluster_resumes_and_never_overwrites(
         ledgers.transfer("own", "shop")
         middle = ledgers.transfer("second", "shop", "blog")
         ledgers.transfer("third", "shop", "blog")
-    run("backup", tmp_path, "--from", nodes, "--all")
+    run("backup", tmp_path, "--cluster", nodes, "--all")
 
     def interrupt(archive, point, *rest):
         restore_transactions(archive, min(point, middle), *rest)
@@ -98,18 +98,18 @@ def test_a_restore_into_a_cluster_resumes_and_never_overwrites(
 
     with monkeypatch.context() as patch:
         patch.setattr(cluster_restore, "restore_transactions", interrupt)
-        run("restore", tmp_path, "--all", "--to", target, status=1)
+        run("restore", tmp_path, "--all", "--cluster", target, status=1)
     # The last transaction of `blog` is also in the backup of `shop`, with the same tid.
-    assert "other data" in run("restore", tmp_path, "--storage", "shop", "--to", f"{target}/blog", status=1)
-    run("restore", tmp_path, "--all", "--to", target)
+    assert "other data" in run("restore", tmp_path, "--storage", "shop", "--cluster", f"{target}/blog", status=1)
+    run("restore", tmp_path, "--all", "--cluster", target)
     assert read_all(target) == read_all(nodes)
     transfer(target, "later", "shop")
-    assert "other data" in run("restore", tmp_path, "--all", "--to", target, status=1)
+    assert "other data" in run("restore", tmp_path, "--all", "--cluster", target, status=1)
 
-    run("backup", tmp_path / "one", "--from", f"{nodes}/shop")
-    run("restore", tmp_path / "one", "--to", target)
+    run("backup", tmp_path / "one", "--cluster", f"{nodes}/shop")
+    run("restore", tmp_path / "one", "--cluster", target)
     assert read_entries(target) == read_entries(f"{nodes}/shop")
-    assert "another database" in run("backup", tmp_path, "--from", target, "--all", status=1)
+    assert "another database" in run("backup", tmp_path, "--cluster", target, "--all", status=1)
 
 
 def test_an_interrupted_restore_is_not_resumed_to_a_time_whose_records_it_skipped(
@@ -122,11 +122,11 @@ def test_an_interrupted_restore_is_not_resumed_to_a_time_whose_records_it_skippe
         for _ in range(10):
             with ledgers.databases["shop"].transaction() as connection:
                 connection.root()["busy"]["value"] = os.urandom(20_000)
-        run("backup", tmp_path, "--from", nodes, "--all")
+        run("backup", tmp_path, "--cluster", nodes, "--all")
         ledgers.databases["shop"].pack()  # the next run adds a shortcut segment without the replaced revisions
         with ledgers.databases["shop"].transaction() as connection:
             connection.root()["busy"].clear()
-    run("backup", tmp_path, "--from", nodes, "--all")
+    run("backup", tmp_path, "--cluster", nodes, "--all")
 
     iterator = restore._Source.iterator
 
@@ -134,7 +134,7 @@ def test_an_interrupted_restore_is_not_resumed_to_a_time_whose_records_it_skippe
         yield from takewhile(lambda each: each.tid <= middle, iterator(source))
         raise Unavailable("interrupted")
 
-    args = "restore", tmp_path, "--storage", "shop", "--to", nodes
+    args = "restore", tmp_path, "--storage", "shop", "--cluster", nodes
     with monkeypatch.context() as patch:
         patch.setattr(restore._Source, "iterator", stop_in_the_middle)
         run(*args, status=1)
@@ -163,12 +163,12 @@ def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(no
         with pytest.raises(Unavailable):
             job.run()
     assert "--require-existing" in run(
-        "backup", location, "--from", nodes, "--all", "--require-existing", status=1
+        "backup", location, "--cluster", nodes, "--all", "--require-existing", status=1
     )
     assert not location.exists()
     (tmp_path / "unmounted").rename(location)
 
-    run("backup", location, "--from", nodes, "--all", "--require-existing", "--keep", "0d")
+    run("backup", location, "--cluster", nodes, "--all", "--require-existing", "--keep", "0d")
     run("backup", "prune", location, "--keep", "0d")
     listed = run_json("backup", "list", location)
     assert listed["databases"].keys() == {"1", "blog", "late", "store"}
@@ -186,7 +186,7 @@ def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(no
 
 
 def test_follow_saves_a_new_database(nodes: str, tmp_path: Path) -> None:
-    args = ["backup", str(tmp_path / "backup"), "--from", nodes, "--all", "--follow", "--every", "0.1"]
+    args = ["backup", str(tmp_path / "backup"), "--cluster", nodes, "--all", "--follow", "--every", "0.1"]
     process = ForkedProcess(COMMAND, args, tmp_path / "errors")
     try:
         read_until(process.stdout, "restored together")
@@ -203,7 +203,7 @@ def test_follow_saves_a_new_database(nodes: str, tmp_path: Path) -> None:
 def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
     nodes: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run("backup", tmp_path, "--from", nodes, "--all")
+    run("backup", tmp_path, "--cluster", nodes, "--all")
     backups = BackupSet(open_store(str(tmp_path)))
     before = [each.point for each in backups.resolve(None)]
     Catalog(nodes).create("wiki")
@@ -211,13 +211,13 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
     segments = Path(backups.find("blog").store.name) / "segments"
     segments.rename(tmp_path / "aside")
     segments.touch()
-    assert "database blog failed" in run("backup", tmp_path, "--from", nodes, "--all", status=1)
+    assert "database blog failed" in run("backup", tmp_path, "--cluster", nodes, "--all", status=1)
     segments.unlink()
     (tmp_path / "aside").rename(segments)
     run("backup", "prune", tmp_path, "--keep", "0d")
     shop = backups.find("shop").store.name
     assert "Prune " in run("backup", "prune", f"{shop}/", "--keep", "0d", status=2)
-    assert "--keep is not applied" in run("backup", shop, "--from", f"{nodes}/shop", "--keep", "0d")
+    assert "--keep is not applied" in run("backup", shop, "--cluster", f"{nodes}/shop", "--keep", "0d")
     backups = BackupSet(open_store(str(tmp_path)))
     assert backups.find("shop").manifest.last > backups.find("blog").manifest.last
     assert [each.point for each in backups.resolve(None)] == before
@@ -232,7 +232,7 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
     latest = min(tmp_path.glob("CUT-*"))
     latest.write_bytes(latest.read_bytes().replace(b"shop", b"shoq"))
     assert "corrupt" in run("restore", tmp_path, "--all", "--dir", tmp_path / "all", status=1)
-    assert latest.name in run("backup", tmp_path, "--from", nodes, "--all", status=1)
+    assert latest.name in run("backup", tmp_path, "--cluster", nodes, "--all", status=1)
     assert latest.name in run("backup", "verify", tmp_path, status=1)
     latest.unlink()
     run("backup", "verify", tmp_path)
@@ -241,13 +241,13 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
 @pytest.mark.parametrize(
     "args",
     [
-        "backup ./b --from NODE/shop --all",
-        "backup ./b --from embedded:./d --all",
+        "backup ./b --cluster NODE/shop --all",
+        "backup ./b --cluster embedded:./d --all",
         "restore ./b",
-        "restore ./b --dir ./d --to NODE",
+        "restore ./b --dir ./d --cluster NODE",
         "restore ./b --dir ./d --all --storage shop",
-        "restore ./b --to NODE/shop --all",
-        "follow NODE/shop --to NODE --all",
+        "restore ./b --cluster NODE/shop --all",
+        "follow NODE/shop --cluster NODE --all",
         "promote --addresses NODE/shop --all",
     ],
 )

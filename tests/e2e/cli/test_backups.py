@@ -21,7 +21,17 @@ if TYPE_CHECKING:
 @contextmanager
 def following(location: Path, addresses: str) -> Iterator[ForkedProcess]:
     """Run a continuous backup, and yield once it has completed a pass. Kill it on exit."""
-    args = ["backup", str(location), "--from", addresses, "--follow", "--every", "100ms", "--wait-timeout", "1s"]
+    args = [
+        "backup",
+        str(location),
+        "--cluster",
+        addresses,
+        "--follow",
+        "--every",
+        "100ms",
+        "--wait-timeout",
+        "1s",
+    ]
     process = ForkedProcess(COMMAND, args, location.with_name("errors"))
     try:
         read_until(process.stdout, "complete up to")

@@ -46,13 +46,15 @@ def test_credentials_in_a_uri_reach_only_their_database(
     assert list(run_json("pack", "--all", *tenant)["databases"]) == ["shop"]
     refused = run_command("database", "drop", "shop", "--yes", *tenant, timeout=60)
     assert (refused.returncode, "requires the role operator" in refused.stderr) == (1, True)
-    in_place = "restore", str(tmp_path / "backup"), "--in-place", "--to", f"{nodes}/shop", *tenant[2:]
+    in_place = "restore", str(tmp_path / "backup"), "--in-place", "--cluster", f"{nodes}/shop", *tenant[2:]
     assert "requires the role operator" in run_command(*in_place, timeout=60).stderr
 
     run_json("certs", "issue", "main", "--role", "writer/1", "--dir", str(certs))
-    for args in (("backup", str(tmp_path / "backup"), "--from", nodes), ("promote", "--addresses", nodes)):
+    for args in (("backup", str(tmp_path / "backup"), "--cluster", nodes), ("promote", "--addresses", nodes)):
         refused = run_command(*args, "--all", "--tls", str(certs / "main"), timeout=60)
         assert (refused.returncode, "--all requires a role" in refused.stderr) == (1, True), refused.stderr
     run_json("certs", "issue", "backup", "--role", "reader", "--dir", str(certs))
-    saved = run_json("backup", str(tmp_path / "backup"), "--from", nodes, "--all", "--tls", str(certs / "backup"))
+    saved = run_json(
+        "backup", str(tmp_path / "backup"), "--cluster", nodes, "--all", "--tls", str(certs / "backup")
+    )
     assert saved["databases"].keys() == {"1", "blog", "shop"}

@@ -91,7 +91,7 @@ def test_drop_needs_confirmation_and_force(nodes: str, tmp_path: Path) -> None:
     drop = "database", "drop", "doomed", "--addresses", nodes
     run("database", "create", *drop[2:])
     commit(f"{nodes}/doomed", "in doomed")
-    run("backup", str(tmp_path / "backup"), "--from", f"{nodes}/doomed")
+    run("backup", str(tmp_path / "backup"), "--cluster", f"{nodes}/doomed")
     assert list_databases(nodes)["doomed"]["backup_age"] is not None
     with closing(ClientStorage(f"{nodes}/doomed", name="tenant")):
         assert "database doomed" in run("clients", f"{nodes}/doomed")
@@ -124,12 +124,12 @@ def test_history_commands_change_only_their_database(nodes: str, tmp_path: Path)
     before = run("log", blog, "-n", "1").split()[0]
     commit(blog, "undone")
     tid = run("log", blog, "-n", "1").split()[0]
-    assert "undone" in run("show", tid, "--database", blog)
-    run("undo", tid, "--database", blog)
+    assert "undone" in run("show", tid, "--cluster", blog)
+    run("undo", tid, "--cluster", blog)
     commit(blog, "reverted")
-    run("revert", "0x0", "--at", before, "--database", blog)
+    run("revert", "0x0", "--at", before, "--cluster", blog)
     assert [read(f"{nodes}/{name}") for name in ("1", "shop", "blog")] == ["in default", "in shop", "in blog"]
-    assert run_json("export", str(tmp_path / "Data.fs"), "--from", blog)["last"] == run("log", blog).split()[0]
+    assert run_json("export", str(tmp_path / "Data.fs"), "--cluster", blog)["last"] == run("log", blog).split()[0]
     assert len(run_json("member", "list", blog)["members"]) == 3
 
 
@@ -189,7 +189,7 @@ def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait
     old, new = f"{nodes}/old-site", f"{nodes}/new-site"
     run("database", "create", "old-site", "new-site", "--addresses", nodes)
     commit(old, "moved")
-    follower = ForkedProcess(COMMAND, ["follow", f"raftstorage://{old}", "--to", new], tmp_path / "errors")
+    follower = ForkedProcess(COMMAND, ["follow", f"raftstorage://{old}", "--cluster", new], tmp_path / "errors")
     try:
         wait_for(lambda: (list_databases(nodes)["new-site"]["followed"] or {}).get("complete"), "the initial sync")
         assert run_json("promote", new)["unfenced_site"] is None
@@ -199,7 +199,7 @@ def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait
     assert read(new) == "moved"
     fenced = CliRunner().invoke(app, ["status", old])
     assert fenced.exit_code == 1 and re.search(r"writes go to \S+/new-site", fenced.stdout)
-    assert re.search(rf"raftstorage follow \S+/new-site --to {old}", run("promote", old, status=1))
+    assert re.search(rf"raftstorage follow \S+/new-site --cluster {old}", run("promote", old, status=1))
     assert list_databases(nodes)["1"]["followed"] is None
 
 

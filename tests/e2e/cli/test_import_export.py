@@ -153,7 +153,7 @@ def test_package_index_is_imported_read_and_exported_unchanged(
     from raftstorage.client import ClientStorage
 
     path, count = index
-    done = raftstorage("import", str(path), "--to", cluster.addresses)
+    done = raftstorage("import", str(path), "--cluster", cluster.addresses)
     assert done.returncode == 0
     assert "imported: " in done.stdout
     assert "compared: " in done.stdout
@@ -178,7 +178,7 @@ def test_package_index_is_imported_read_and_exported_unchanged(
     assert not cluster.is_running(follower), "the follower should have been killed during the import"
 
     out = disk_directory / "out.fs"
-    done = raftstorage("export", str(out), "--from", cluster.addresses)
+    done = raftstorage("export", str(out), "--cluster", cluster.addresses)
     assert done.returncode == 0
     assert sorted(p.name for p in disk_directory.iterdir()) == ["cluster", "out.fs", "out.fs.position"]
     for ours, theirs in zip(transactions(out), transactions(path), strict=True):
@@ -202,30 +202,30 @@ def small_file(path: Path) -> Path:
 
 def test_import_and_export_refuse_to_overwrite_data(cluster: LocalCluster, disk_directory: Path) -> None:
     path = small_file(disk_directory / "small.fs")
-    empty = raftstorage("export", str(disk_directory / "empty.fs"), "--from", cluster.addresses)
+    empty = raftstorage("export", str(disk_directory / "empty.fs"), "--cluster", cluster.addresses)
     assert empty.returncode == 1
     assert "is empty" in empty.stderr
 
-    assert raftstorage("import", str(path), "--to", cluster.addresses).returncode == 0
+    assert raftstorage("import", str(path), "--cluster", cluster.addresses).returncode == 0
     other = small_file(disk_directory / "other.fs")
-    again = raftstorage("import", str(other), "--to", cluster.addresses)
+    again = raftstorage("import", str(other), "--cluster", cluster.addresses)
     assert again.returncode == 2
     assert "is not empty, and is not an earlier state of" in again.stderr
 
     before = other.read_bytes()
-    over = raftstorage("export", str(other), "--from", cluster.addresses)
+    over = raftstorage("export", str(other), "--cluster", cluster.addresses)
     assert over.returncode == 2
     assert "not an earlier state of" in over.stderr
     assert other.read_bytes() == before
 
     out = disk_directory / "out.fs"
-    assert raftstorage("export", str(out), "--from", cluster.addresses).returncode == 0
+    assert raftstorage("export", str(out), "--cluster", cluster.addresses).returncode == 0
     assert list(transactions(out)) == list(transactions(path))
 
 
 def test_unreachable_cluster_gives_a_one_line_error(disk_directory: Path, nobody: str) -> None:
     path = small_file(disk_directory / "small.fs")
-    done = raftstorage("import", str(path), "--to", nobody, "--wait-timeout", "1")
+    done = raftstorage("import", str(path), "--cluster", nobody, "--wait-timeout", "1")
     assert done.returncode == 1
     assert done.stderr.count("raftstorage: ") == 1
     status = raftstorage("status", "--addresses", nobody, "--timeout", "1")
@@ -251,7 +251,7 @@ def test_killed_import_resumes(cluster: LocalCluster, disk_directory: Path, wait
     path = long_file(disk_directory / "long.fs", 1500)
     storage = ClientStorage(cluster.addresses, consistency="linearizable")
     with subprocess.Popen(
-        [sys.executable, "-m", "raftstorage.ops.cli", "import", str(path), "--to", cluster.addresses],
+        [sys.executable, "-m", "raftstorage.ops.cli", "import", str(path), "--cluster", cluster.addresses],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     ) as process:
@@ -267,7 +267,7 @@ def test_killed_import_resumes(cluster: LocalCluster, disk_directory: Path, wait
     assert 20 < count < 1501
     cluster.kill(cluster.leader(timeout=30))
 
-    done = raftstorage("import", str(path), "--to", cluster.addresses, "--verify")
+    done = raftstorage("import", str(path), "--cluster", cluster.addresses, "--verify")
     assert done.returncode == 0
     # Transactions that were in flight at the kill may have been committed after the count.
     (imported,) = re.findall(r"imported: ([\d,]+) transaction", done.stdout)
@@ -280,7 +280,7 @@ def test_import_into_a_full_cluster_reports_storage_full(
 ) -> None:
     path = long_file(disk_directory / "long.fs", 50)
     cluster = start_cluster(disk_reserve_bytes=1 << 60)
-    done = raftstorage("import", str(path), "--to", cluster.addresses, "--wait-timeout", "3")
+    done = raftstorage("import", str(path), "--cluster", cluster.addresses, "--wait-timeout", "3")
     assert done.returncode == 1
     assert "StorageFull" in done.stderr
     assert done.stderr.count("raftstorage: ") == 1
@@ -288,7 +288,7 @@ def test_import_into_a_full_cluster_reports_storage_full(
 
 def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster, disk_directory: Path) -> None:
     path, out = long_file(disk_directory / "long.fs", 400), disk_directory / "out.fs"
-    assert raftstorage("import", str(path), "--to", cluster.addresses).returncode == 0
+    assert raftstorage("import", str(path), "--cluster", cluster.addresses).returncode == 0
     limited = (
         "import resource, signal, sys\n"
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
@@ -297,7 +297,7 @@ def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster,
         "app(sys.argv[1:])"
     )
     done = subprocess.run(
-        [sys.executable, "-c", limited, "export", str(out), "--from", cluster.addresses],
+        [sys.executable, "-c", limited, "export", str(out), "--cluster", cluster.addresses],
         capture_output=True,
         text=True,
         timeout=120,
@@ -310,7 +310,7 @@ def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster,
     partial = disk_directory / "out.fs.part"
     exported_count = sum(1 for _ in FileIterator(str(partial)))
     assert 0 < exported_count < 401
-    done = raftstorage("export", str(out), "--from", cluster.addresses)
+    done = raftstorage("export", str(out), "--cluster", cluster.addresses)
     assert done.returncode == 0
     assert f"exported: {401 - exported_count} transaction" in done.stdout
     assert list(transactions(out)) == list(transactions(path))
@@ -323,7 +323,7 @@ def test_corruption_is_reported_by_offset_and_exit_status(cluster: LocalCluster,
     data = bytearray(path.read_bytes())
     data[offsets[10] : offsets[10] + 50] = bytes(50)
     path.write_bytes(data)
-    done = raftstorage("import", str(path), "--to", cluster.addresses)
+    done = raftstorage("import", str(path), "--cluster", cluster.addresses)
     assert done.returncode == 3
     assert "imported: 30 transactions" in done.stdout
     assert f"skipped: at {offsets[10]}: " in done.stderr
@@ -341,19 +341,19 @@ def test_import_from_and_export_to_a_zeo_server(cluster: LocalCluster, disk_dire
     try:
         config = disk_directory / "zeo.conf"
         config.write_text(f"%import ZEO\n<clientstorage>\n server {address[0]}:{address[1]}\n</clientstorage>\n")
-        done = raftstorage("import", str(config), "--to", cluster.addresses)
+        done = raftstorage("import", str(config), "--cluster", cluster.addresses)
         assert done.returncode == 0
         assert "imported: 101 transactions" in done.stdout
         assert "compared: 101 transactions" in done.stdout
         uri = f"zeo://{address[0]}:{address[1]}?wait_timeout=10"
-        assert raftstorage("import", uri, "--to", cluster.addresses, "--verify").returncode == 0
+        assert raftstorage("import", uri, "--cluster", cluster.addresses, "--verify").returncode == 0
     finally:
         stop()
 
     target = disk_directory / "target.fs"
     address, stop = ZEO.server(str(target), threaded=False)
     try:
-        done = raftstorage("export", f"zeo://{address[0]}:{address[1]}", "--from", cluster.addresses)
+        done = raftstorage("export", f"zeo://{address[0]}:{address[1]}", "--cluster", cluster.addresses)
         assert done.returncode == 0
     finally:
         stop()

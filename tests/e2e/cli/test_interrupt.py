@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 
 #: One command for each way of calling nodes: a poll, a search for the leader, the catalog, and a session.
-SAMPLES = ["status {} --timeout 60", "verify {}", "database list {}", "export Data.fs --from {}"]
+SAMPLES = ["status {} --timeout 60", "verify {}", "database list {}", "export Data.fs --cluster {}"]
 OTHERS = [
-    "member list {}", "transfer-leader {}", "clients {}", "pack {} --days 1", "backup backups --from {}", "log {}",
-    "top {}", "shell {}", "show 0x0 --database {}", "promote {}", "confirm-time {}", "verify {} --all",
-    "backup backups --from {} --all", "follow {0} --to {0}/copy", "blobs verify store --from {}",
+    "member list {}", "transfer-leader {}", "clients {}", "pack {} --days 1", "backup backups --cluster {}",
+    "log {}", "top {}", "shell {}", "show 0x0 --cluster {}", "promote {}", "confirm-time {}", "verify {} --all",
+    "backup backups --cluster {} --all", "follow {0} --cluster {0}/copy", "blobs verify store --cluster {}",
 ]  # fmt: skip
 
 

@@ -50,10 +50,10 @@ def test_databases_that_belong_together_are_restored_and_undone_together(nodes, 
     site, catalog = f"{nodes}/site", f"{nodes}/catalog"
     with open_ledgers(nodes, "site", "catalog") as ledgers:
         good, bad = (ledgers.transfer(entry, "site", "catalog").hex() for entry in ("good", "bad"))
-    run("backup", backup, "--from", nodes, "--all")
-    restore = "restore", backup, "--at", good, "--to", site, "--in-place"
-    revert = "revert", "0x0", "--at", good, "--database", site
-    for command in (restore, revert, ("undo", bad, "--database", site)):
+    run("backup", backup, "--cluster", nodes, "--all")
+    restore = "restore", backup, "--at", good, "--cluster", site, "--in-place"
+    revert = "revert", "0x0", "--at", good, "--cluster", site
+    for command in (restore, revert, ("undo", bad, "--cluster", site)):
         assert "--with catalog" in run(*command, "--dry-run")
     declined = CliRunner().invoke(app, [*map(str, restore)], input="no\n")
     assert (declined.exit_code, "1  persistent.mapping.PersistentMapping" in declined.stdout) == (1, True)
@@ -63,26 +63,26 @@ def test_databases_that_belong_together_are_restored_and_undone_together(nodes, 
     done = run_json(*restore, "--with", "catalog", "--yes")
     assert (read_entries(site), read_entries(catalog), done["warnings"]) == (("good",), ("good",), [])
     assert "nothing differs" in run(*restore)
-    assert run_json("backup", backup, "--from", nodes, "--all")["databases"]["site"]["transactions"] == 1
-    undone = run_json("undo", done["tid"], "--database", site, "--with", "catalog")
+    assert run_json("backup", backup, "--cluster", nodes, "--all")["databases"]["site"]["transactions"] == 1
+    undone = run_json("undo", done["tid"], "--cluster", site, "--with", "catalog")
     assert read_entries(site) == read_entries(catalog) == ("good", "bad")
     assert undone["tid"] in run("log", site) and undone["tid"] in run("log", catalog)
 
     with open_ledgers(nodes, "site") as ledgers:
         ledgers.transfer("later", "site")
-    assert "nothing was undone" in run("undo", undone["tid"], "--database", site, "--with", "catalog", status=1)
+    assert "nothing was undone" in run("undo", undone["tid"], "--cluster", site, "--with", "catalog", status=1)
     assert read_entries(catalog) == ("good", "bad")
-    assert "also in the database site" in run("undo", undone["tid"], "--database", catalog)
+    assert "also in the database site" in run("undo", undone["tid"], "--cluster", catalog)
 
 
 def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(nodes, backup):
     with open_ledgers(nodes, "site", "catalog") as ledgers:
         joint = ledgers.transfer("equal", "site", "catalog").hex()
         ledgers.transfer("later", "site")
-    run("backup", backup, "--from", f"{nodes}/catalog")
+    run("backup", backup, "--cluster", f"{nodes}/catalog")
     for command in (
-        ("restore", backup, "--in-place", "--yes", "--to"),
-        ("revert", "0x0", "--backup", backup, "--database"),
+        ("restore", backup, "--in-place", "--yes", "--cluster"),
+        ("revert", "0x0", "--backup", backup, "--cluster"),
     ):
         assert "of another database" in run(*command, f"{nodes}/site", "--at", joint, status=1)
 
@@ -90,7 +90,7 @@ def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(nodes, b
 def test_an_export_to_another_database_records_its_gap(nodes):
     with open_database(f"{nodes}/site") as db:
         last = update(db, visits=1)
-    run("export", f"raftstorage://{nodes}/catalog", "--from", f"{nodes}/site", "--current")
+    run("export", f"raftstorage://{nodes}/catalog", "--cluster", f"{nodes}/site", "--current")
     with closing(ClientStorage(f"{nodes}/catalog")) as copy:
         assert copy.lastPack().hex() == last
 
@@ -99,10 +99,10 @@ def test_a_foreign_backup_and_an_oversized_restore_are_refused(nodes, backup):
     with open_database(f"{nodes}/catalog"), open_database(f"{nodes}/site") as db:
         for name in "ab":
             update(db, **{name: PersistentMapping(text="x" * 600_000)})
-        run("backup", backup, "--from", nodes, "--all")
+        run("backup", backup, "--cluster", nodes, "--all")
         db.run(lambda connection: [each.clear() for each in connection.root().values()])
     history = run("log", f"{nodes}/site")
-    restore = "restore", backup, "--to", f"{nodes}/site", "--in-place", "--yes"
+    restore = "restore", backup, "--cluster", f"{nodes}/site", "--in-place", "--yes"
     assert "--max-transaction-bytes" in run(*restore, status=1)
     assert "of another database" in run(*restore, "--storage", "catalog", status=1)
     assert run("log", f"{nodes}/site") == history
@@ -117,11 +117,11 @@ def test_a_transaction_that_began_before_the_restore_conflicts(opener, is_embedd
         root = (db.open if isinstance(db, ZODB.DB) else db.connect)(manager).root()
         with manager:
             root.update(price=1, invoice=PersistentMapping())
-        run("backup", backup, "--from", location)
+        run("backup", backup, "--cluster", location)
         with manager:
             root["price"] = 1000
         root["invoice"]["total"] = root["price"]
-        run("restore", backup, "--to", location, "--in-place", "--yes")
+        run("restore", backup, "--cluster", location, "--in-place", "--yes")
         db.storage.catch_up()
         with pytest.raises(ConflictError, match="restored to an earlier state"):
             manager.commit()
@@ -142,14 +142,14 @@ def test_the_result_is_exact_while_an_application_writes_and_the_leader_dies(clu
     monkeypatch.setattr(in_place, "_commit", commit_after_failover)
     with open_database(cluster.addresses) as db:
         update(db, counters=[Length() for _ in range(500)])
-        run("backup", backup, "--from", cluster.addresses)
+        run("backup", backup, "--cluster", cluster.addresses)
 
         def increment(number):
             db.run(lambda connection: connection.root["counters"][number % 500].change(1))
 
         increment(0)
         with Worker(increment):
-            tid = run_json("restore", backup, "--to", cluster.addresses, "--in-place", "--yes")["tid"]
+            tid = run_json("restore", backup, "--cluster", cluster.addresses, "--in-place", "--yes")["tid"]
         db.storage.catch_up()
         with db.at(bytes.fromhex(tid)) as restored:
             assert not any(each() for each in restored.root["counters"])
@@ -163,25 +163,25 @@ def test_the_undo_of_a_restore_returns_newer_members_to_their_collection(nodes, 
 
         update(db, books=Collection(Book, key="isbn"))
         db.run(lambda connection: connection.root["books"].add(Book(1)))
-        run("backup", backup, "--from", nodes)
+        run("backup", backup, "--cluster", nodes)
         db.run(lambda connection: connection.root["books"].add(Book(2)))
-        tid = run_json("restore", backup, "--to", nodes, "--in-place", "--yes")["tid"]
+        tid = run_json("restore", backup, "--cluster", nodes, "--in-place", "--yes")["tid"]
         assert isbns() == [1]
         for expected in ([1, 2], [1]):
-            tid = run_json("undo", tid, "--database", nodes)["tid"]
+            tid = run_json("undo", tid, "--cluster", nodes)["tid"]
             assert isbns() == expected
 
 
 def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(nodes, backup):
     site = f"{nodes}/site"
     with open_database(site) as db:
-        run("backup", backup, "--from", site)
+        run("backup", backup, "--cluster", site)
         run("keep-garbage", site)
         update(db, later=1)
-        assert "may refer to" in run("restore", backup, "--to", site, "--in-place", "--yes")
+        assert "may refer to" in run("restore", backup, "--cluster", site, "--in-place", "--yes")
         assert gc_marker.is_marked(db.storage.cluster)
-    run("backup", backup, "--from", site)
-    assert "may refer to" in run("restore", backup, "--to", f"{nodes}/catalog")
+    run("backup", backup, "--cluster", site)
+    assert "may refer to" in run("restore", backup, "--cluster", f"{nodes}/catalog")
     for option in ("--dry-run", "--yes"):
         assert "may refer to" in run("database", "drop", "catalog", "--addresses", nodes, option)
 
@@ -192,13 +192,13 @@ def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_c
     Catalog(nodes).create(["site"])
     with open_database(f"{nodes}/site", blob_dir=str(tmp_path / "blobs"), consistency="linearizable") as db:
         update(db, file=Blob(content))
-        run("backup", backup, "--from", f"{nodes}/site")
-        run("blobs", "offload", store, "--from", nodes, "--after", "0s")
+        run("backup", backup, "--cluster", f"{nodes}/site")
+        run("blobs", "offload", store, "--cluster", nodes, "--after", "0s")
         assert "2.0 MiB" in run("database", "drop", "site", "--addresses", nodes, "--dry-run", "--force")
         assert "2.0 MiB" in run("database", "list", nodes)
         with db.transaction() as connection, connection.root["file"].open("w") as file:
             file.write(b"damaged")
-        run("restore", backup, "--to", f"{nodes}/site", "--in-place", "--yes")
+        run("restore", backup, "--cluster", f"{nodes}/site", "--in-place", "--yes")
         with db.transaction() as connection, connection.root["file"].open() as file:
             assert file.read() == content
 
@@ -208,13 +208,13 @@ def test_revert_reads_its_own_database_from_a_backup_set(nodes, backup):
         update(default, settings=PersistentMapping(owner="default"))
         at = update(site, settings=PersistentMapping(owner="site"))
         update(default, visits=1)
-        run("backup", backup, "--from", nodes, "--all")
+        run("backup", backup, "--cluster", nodes, "--all")
         update(site, settings=None)
-        revert = "revert", "settings", "--at", at, "--backup", backup, "--force", "--database"
+        revert = "revert", "settings", "--at", at, "--backup", backup, "--force", "--cluster"
         run(*revert, f"{nodes}/site")
         assert site.run(lambda connection: connection.root["settings"]["owner"]) == "site"
     Catalog(nodes).create(["copy"])
-    run("restore", backup, "--storage", "site", "--to", f"{nodes}/copy")
+    run("restore", backup, "--storage", "site", "--cluster", f"{nodes}/copy")
     assert "cannot choose the backup" in run(*revert, f"{nodes}/copy", status=1)
 
 
@@ -231,7 +231,7 @@ def test_revert_recovers_later_work_unless_its_oids_were_reused(reuses_oids, bac
         before = update(db, reports=PersistentMapping(), orders=PersistentMapping())
         db.run(lambda connection: connection.root["reports"].update(first=PersistentMapping(kind="reports")))
     later = fill(original, "reports")
-    run("backup", backup, "--from", original)
+    run("backup", backup, "--cluster", original)
     if reuses_oids:  # as older releases did
         monkeypatch.setattr("raftstorage.ops.backups.restore.skip_issued_oids", lambda archive, target: None)
     run("restore", backup, "--at", before, "--dir", tmp_path / "restored")
@@ -244,7 +244,7 @@ def test_revert_recovers_later_work_unless_its_oids_were_reused(reuses_oids, bac
         later,
         "--backup",
         backup,
-        "--database",
+        "--cluster",
         restored,
         *options,
         status=reuses_oids,

@@ -71,26 +71,29 @@ def test_data_fs_with_blobs_round_trips(
     assert any(record[3] for record in records)
     count = databases.blobs_in(expected)
     assert count == databases.BLOBS
-    assert done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)["copied"]["blobs"] == count
+    assert done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)["copied"]["blobs"] == count
     storage = open_storage(cluster.addresses, blob_dir=disk_directory / "cache", consistency="linearizable")
     assert databases.of_storage(storage) == expected
-    report = done("export", out, "--blob-dir", out_blobs, "--from", cluster.addresses, "--verify")
+    report = done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses, "--verify")
     assert report["compared"]["blobs"] == count
     assert databases.of_file(out, out_blobs) == expected
 
     # Import and export incrementally, after a failover.
     cluster.kill(cluster.leader(timeout=30))
     add(FileStorage(str(path), blob_dir=str(blobs)), "new", b"new" * 100_000)
-    assert done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)["copied"]["blobs"] == 1
-    assert done("export", out, "--blob-dir", out_blobs, "--from", cluster.addresses)["copied"]["blobs"] == 1
+    assert done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)["copied"]["blobs"] == 1
+    assert done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses)["copied"]["blobs"] == 1
     assert databases.of_file(out, out_blobs) == databases.of_file(path, blobs)
 
     # After a pack, both files still verify against the cluster, and a new export equals the packed cluster.
     assert raftstorage("pack", "--addresses", cluster.addresses).returncode == 0
-    assert done("import", path, "--blob-dir", blobs, "--to", cluster.addresses, "--verify")["copied"]["blobs"] == 0
-    done("export", out, "--blob-dir", out_blobs, "--from", cluster.addresses, "--verify")
+    assert (
+        done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses, "--verify")["copied"]["blobs"]
+        == 0
+    )
+    done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses, "--verify")
     packed, packed_blobs = disk_directory / "packed.fs", disk_directory / "packed-blobs"
-    report = done("export", packed, "--blob-dir", packed_blobs, "--from", cluster.addresses, "--verify")
+    report = done("export", packed, "--blob-dir", packed_blobs, "--cluster", cluster.addresses, "--verify")
     assert report["compared"]["blobs"] == report["copied"]["blobs"] < count
     storage.sync()
     assert databases.of_file(packed, packed_blobs) == databases.of_storage(storage)
@@ -101,7 +104,7 @@ def test_export_killed_during_a_blob_resumes(
 ) -> None:
     path, blobs = source
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
     program = (
         "import os, shutil, signal, sys\n"
         "copy = shutil.copyfileobj\n"
@@ -114,7 +117,7 @@ def test_export_killed_during_a_blob_resumes(
         "from raftstorage.ops.cli import app\n"
         "app(sys.argv[1:])"
     )
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--from", cluster.addresses]
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
     killed = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, timeout=120)
     assert killed.returncode == -9
     assert not out.exists()
@@ -200,12 +203,12 @@ def test_zeo_server_with_blobs_is_imported_while_in_use(
     count = databases.blobs_in(databases.of_file(path, blobs))
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
     with zeo_server(path, blobs, disk_directory) as (config, address):
-        report = done("import", config, "--to", cluster.addresses)
+        report = done("import", config, "--cluster", cluster.addresses)
         assert report["copied"]["blobs"] == report["compared"]["blobs"] == count
         add(ZEO.client(address, blob_dir=str(disk_directory / "application")), "new", b"new" * 300_000)
-        report = done("import", config, "--to", cluster.addresses, "--verify")
+        report = done("import", config, "--cluster", cluster.addresses, "--verify")
         assert (report["copied"]["blobs"], report["compared"]["blobs"]) == (1, count + 1)
-    done("export", out, "--blob-dir", out_blobs, "--from", cluster.addresses)
+    done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses)
     assert databases.of_file(out, out_blobs) == databases.of_file(path, blobs)
 
 
@@ -213,9 +216,9 @@ def test_export_of_blobs_to_zeo_fails_with_a_clear_error(
     cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
 ) -> None:
     path, blobs = source
-    done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
     with zeo_server(disk_directory / "target.fs", disk_directory / "target", disk_directory) as (config, _):
-        process = raftstorage("export", str(config), "--from", cluster.addresses)
+        process = raftstorage("export", str(config), "--cluster", cluster.addresses)
     assert process.returncode == 1
     assert "does not support blobs, but object" in process.stderr
     assert process.stderr.count("raftstorage: ") == 1
@@ -270,17 +273,17 @@ def test_a_relstorage_is_a_source(
     config = relstorage("source")
     databases.fill(opened(config), rng)
     expected = of_config(config)
-    report = done("import", config, "--to", cluster.addresses)
+    report = done("import", config, "--cluster", cluster.addresses)
     assert report["copied"]["blobs"] == databases.blobs_in(expected) == databases.BLOBS
     add(opened(config), "new", b"new" * 300_000)
-    assert done("import", config, "--to", cluster.addresses, "--verify")["copied"]["blobs"] == 1
+    assert done("import", config, "--cluster", cluster.addresses, "--verify")["copied"]["blobs"] == 1
     storage = opened(config)
     storage.pack(time.time() + 1000, referencesf)
     storage.close()
     assert of_config(config) != expected
-    assert done("import", config, "--to", cluster.addresses, "--verify")["copied"]["transactions"] == 0
+    assert done("import", config, "--cluster", cluster.addresses, "--verify")["copied"]["transactions"] == 0
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    done("export", out, "--blob-dir", out_blobs, "--from", cluster.addresses)
+    done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses)
     assert databases.of_file(out, out_blobs)[: len(expected)] == expected
 
 
@@ -290,14 +293,14 @@ def test_a_relstorage_is_a_target(
 ) -> None:
     path, blobs = source
     config = relstorage("target")
-    done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)
-    report = done("export", config, "--from", cluster.addresses, "--verify")
+    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
+    report = done("export", config, "--cluster", cluster.addresses, "--verify")
     assert report["compared"]["blobs"] == databases.BLOBS
     # RelStorage does not store the `data_txn` of undo records.
     assert databases.without_hints(of_config(config)) == databases.without_hints(databases.of_file(path, blobs))
     add(FileStorage(str(path), blob_dir=str(blobs)), "new", b"new" * 300_000)
-    done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)
-    assert done("export", config, "--from", cluster.addresses)["copied"]["blobs"] == 1
+    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
+    assert done("export", config, "--cluster", cluster.addresses)["copied"]["blobs"] == 1
     assert databases.without_hints(of_config(config)) == databases.without_hints(databases.of_file(path, blobs))
 
 
@@ -305,18 +308,18 @@ def test_history_free_relstorage_is_reported(
     cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path], relstorage: Callable[..., Path]
 ) -> None:
     path, blobs = source
-    done("import", path, "--blob-dir", blobs, "--to", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
     config = relstorage("free", keep_history=False)
-    report = done("export", config, "--from", cluster.addresses, "--verify")
+    report = done("export", config, "--cluster", cluster.addresses, "--verify")
     assert "keeps no history" in report["notes"][0]
     latest = {r[0]: r for each in databases.of_file(path, blobs) for r in each[5]}
     assert {r[0]: r for each in of_config(config) for r in each[5] if r[2]} == {
         oid: (*r[:3], None, r[4]) for oid, r in latest.items() if r[2]
     }
     back = f"embedded:{disk_directory}/back"
-    assert "keeps no history" in done("import", config, "--to", back, "--verify")["notes"][0]
+    assert "keeps no history" in done("import", config, "--cluster", back, "--verify")["notes"][0]
     add(opened(config), "new", b"new")
-    assert done("import", config, "--to", back, "--verify")["copied"]["blobs"] == 1
+    assert done("import", config, "--cluster", back, "--verify")["copied"]["blobs"] == 1
 
 
 def test_truncated_description_is_reported_by_the_exit_status(
@@ -326,8 +329,8 @@ def test_truncated_description_is_reported_by_the_exit_status(
     add(opened(config), "before", b"blob")
     add(opened(config), "x" * 70_000, b"blob")
     add(opened(config), "behind it", b"blob")
-    (problem,) = done("import", config, "--to", db_address, status=3)["problems"]
+    (problem,) = done("import", config, "--cluster", db_address, status=3)["problems"]
     assert problem.startswith("4465 bytes at the end of the description of transaction ")
     add(opened(config), "later", b"blob")
-    repeated = done("import", config, "--to", db_address, "--verify", status=3)
+    repeated = done("import", config, "--cluster", db_address, "--verify", status=3)
     assert (repeated["copied"]["transactions"], repeated["problems"]) == (1, [problem])

@@ -52,7 +52,9 @@ def source(cluster: LocalCluster, disk_directory: Path, rng: random.Random) -> t
         with db.transaction() as connection:
             connection.root()[f"blob {n}"] = Blob(rng.randbytes(SIZE))
     db.close()
-    assert raftstorage("import", str(path), "--blob-dir", str(blobs), "--to", cluster.addresses).returncode == 0
+    assert (
+        raftstorage("import", str(path), "--blob-dir", str(blobs), "--cluster", cluster.addresses).returncode == 0
+    )
     return path, blobs
 
 
@@ -72,7 +74,7 @@ def test_export_resumes_once_there_is_space(
     cluster: LocalCluster, source: tuple[Path, Path], small: SmallDisk
 ) -> None:
     out, out_blobs = small.path / "out.fs", small.path / "blobs"
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--from", cluster.addresses]
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
     result = raftstorage(*arguments)
     assert result.returncode == 1
     assert (
@@ -95,7 +97,7 @@ def test_export_names_the_full_temporary_directory(
     cluster: LocalCluster, source: tuple[Path, Path], small: SmallDisk, disk_directory: Path
 ) -> None:
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--from", cluster.addresses]
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
 
     def export() -> subprocess.CompletedProcess[str]:
         return subprocess.run(

@@ -129,9 +129,9 @@ def test_no_command_loads_a_pickle(triggered_traps: Callable[[], list[str]], dis
         assert "modified by a later transaction (with --resolve, the objects' classes" in done.stderr
     assert raftstorage("undo", tids[-1].hex(), *where).returncode == 0
     out, back = disk_directory / "out.fs", f"embedded:{disk_directory}/back"
-    assert raftstorage("export", str(out), "--from", where[1], "--verify").returncode == 0
-    assert raftstorage("import", str(out), "--to", back, "--verify").returncode == 0
-    assert raftstorage("import", str(out), "--to", back + "-2", "--current", "--verify").returncode == 0
+    assert raftstorage("export", str(out), "--cluster", where[1], "--verify").returncode == 0
+    assert raftstorage("import", str(out), "--cluster", back, "--verify").returncode == 0
+    assert raftstorage("import", str(out), "--cluster", back + "-2", "--current", "--verify").returncode == 0
     assert triggered_traps() == []
     raftstorage("undo", tids[1].hex(), "--resolve", *where)  # only --resolve imports classes
     assert triggered_traps() == ["called", "imported"]

@@ -49,7 +49,7 @@ def test_node_without_a_majority_can_be_inspected_and_exported(tmp_path: Path) -
         eventually(lambda: cluster.status(2).last_tid.hex() == latest, "the third node to catch up")
         for lost in (0, 1):
             cluster.kill(lost)
-        args = ("export", str(tmp_path / "Data.fs"), "--from", cluster.address(2), "--wait-timeout", "2")
+        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--wait-timeout", "2")
         status, _, err = raftstorage(*args)
         assert (status, "use --without-majority to export from the reachable nodes" in err) == (1, True)
         status, out, err = raftstorage(*args, "--without-majority")
@@ -80,7 +80,7 @@ def survivor() -> Iterator[str]:
         "log --addresses {node} --wait-timeout 1",
         "show 0x0 --addresses {node} --wait-timeout 1",
         "shell raftstorage://{node}?wait_timeout=1 -c len(root)",
-        "export {file} --from {node} --wait-timeout 1 --without-majority",
+        "export {file} --cluster {node} --wait-timeout 1 --without-majority",
     ],
 )
 def test_without_a_leader_a_command_names_the_node_whose_view_it_shows(survivor, tmp_path, command) -> None:

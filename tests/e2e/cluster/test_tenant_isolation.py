@@ -149,20 +149,20 @@ def run_commands(host: Host) -> set[str]:
         "member list {}",
     )
     ran = {host.run(line.format(nodes), succeeds=True) for line in reports}
-    lines = [f"verify {nodes} --all", f"backup all --from {nodes} --all", "backup list all"]
+    lines = [f"verify {nodes} --all", f"backup all --cluster {nodes} --all", "backup list all"]
     lines += [
         f"pack {nodes} --all --dry-run",
         f"pack {nodes} --all",
         f"confirm-time {nodes} --days 7 --dry-run --timeout 2",
-        f"blobs offload store --from {nodes} --dry-run",
+        f"blobs offload store --cluster {nodes} --dry-run",
     ]
     for database in host.catalog.list().databases:
         if (name := database.name) in TENANTS:
-            tid, target = database.last_tid.hex(), f"--database {nodes}/{name} --timeout 2"
+            tid, target = database.last_tid.hex(), f"--cluster {nodes}/{name} --timeout 2"
             words = ("log", "show 0x0", f"show {tid}", f"undo {tid} --dry-run", "promote", "keep-garbage")
             words += ("unsubscribe report", "end-copy", f"export {name}.fs")
             lines += [f"{each} {target}" for each in words]
-    lines.append(f"import writable.fs --to {nodes}/1")
+    lines.append(f"import writable.fs --cluster {nodes}/1")
     ran |= {host.run(line, succeeds=False) for line in lines}
     return ran | {host.run("restore all --storage neighbour --dir restored", succeeds=True)}
 

@@ -94,9 +94,9 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
 ) -> None:
     north, catalog = primary.addresses, Catalog(primary.addresses)
     catalog.create("doomed")
-    run("backup", tmp_path / "backup", "--from", north, "--all")
-    assert "has data" in run("follow", south, "--to", north, "--all", status=1)
-    with following(tmp_path / "errors", north, "--to", south, "--all"):
+    run("backup", tmp_path / "backup", "--cluster", north, "--all")
+    assert "has data" in run("follow", south, "--cluster", north, "--all", status=1)
+    with following(tmp_path / "errors", north, "--cluster", south, "--all"):
         wait_for(lambda: is_replicated(north, south), "the databases to be replicated")
         catalog.rename("blog", "news")
         catalog.drop("doomed", force=True)
@@ -135,15 +135,15 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
     assert (result["databases"].keys(), result["forced"]) == ({"1", "news", "shop", "wiki"}, False)
     assert read_entries(f"{south}/shop") == read_entries(f"{south}/news") == ("first", *writer.acknowledged)
 
-    assert "this site is fenced" in run("backup", tmp_path / "backup", "--from", north, "--all", status=1)
+    assert "this site is fenced" in run("backup", tmp_path / "backup", "--cluster", north, "--all", status=1)
     Catalog(south).drop("doomed", force=True)
     directories = set((tmp_path / "backup" / "databases").iterdir())
-    run("backup", tmp_path / "backup", "--from", south, "--all")
+    run("backup", tmp_path / "backup", "--cluster", south, "--all")
     assert set((tmp_path / "backup" / "databases").iterdir()) == directories, (
         "the new primary must continue the same backup"
     )
     swap_names()
-    with following(tmp_path / "errors", south, "--to", north, "--all"):
+    with following(tmp_path / "errors", south, "--cluster", north, "--all"):
         wait_for(lambda: is_replicated(south, north), "the old primary replicates, and has the right names")
     run("promote", "--addresses", north, "--all")
     assert last_tids(north) == last_tids(south)
@@ -180,12 +180,12 @@ def test_a_backup_of_a_secondary_site_splits_a_transaction_only_on_request(
 
     replicate("shop")
     replicate("blog", catch_up=False)
-    assert "no consistent state yet" in run("backup", location, "--from", south, "--all", status=1)
+    assert "no consistent state yet" in run("backup", location, "--cluster", south, "--all", status=1)
     replicate("blog")
     with open_ledgers(north, "shop", "blog") as ledgers:
         ledgers.transfer("split", "shop", "blog")
     replicate("shop")
-    consistent = run_json("backup", location, "--from", south, "--all", "--keep", "0d")["consistent_at"]
+    consistent = run_json("backup", location, "--cluster", south, "--all", "--keep", "0d")["consistent_at"]
     assert parse_point_in_time(consistent) == last_tids(south)["blog"]
     assert f"consistent up to {consistent}" in run("backup", "verify", location)
     assert run_json("backup", "list", location)["moments"][-1]["to"] == consistent
@@ -201,16 +201,16 @@ def test_a_forced_promotion_from_a_backup_names_the_time_from_which_transactions
     primary: LocalCluster, south: str, tmp_path: Path, wait_for: Callable[..., Any]
 ) -> None:
     north, location = primary.addresses, tmp_path / "backup"
-    run("backup", location, "--from", north, "--all")
-    with following(tmp_path / "errors", str(location), "--to", south, "--all"):
+    run("backup", location, "--cluster", north, "--all")
+    with following(tmp_path / "errors", str(location), "--cluster", south, "--all"):
         wait_for(lambda: is_replicated(north, south), "the databases to be replicated")
     locations = {
         name: each["location"] for name, each in run_json("backup", "list", location)["databases"].items()
     }
-    assert "different database" in run("follow", locations["blog"], "--to", f"{south}/shop", status=1)
+    assert "different database" in run("follow", locations["blog"], "--cluster", f"{south}/shop", status=1)
     with open_ledgers(north, "shop", "blog") as ledgers:
         tid = ledgers.transfer("split", "shop", "blog")
-    run("backup", locations["shop"], "--from", f"{north}/shop")
+    run("backup", locations["shop"], "--cluster", f"{north}/shop")
 
     assert "--force" in run("promote", "--addresses", south, "--all", status=3)
     result = run_json("promote", "--addresses", south, "--all", "--force")
@@ -229,7 +229,7 @@ def test_a_forced_promotion_reports_a_database_that_was_empty_when_the_command_s
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     north = primary.addresses
-    with following(tmp_path / "errors", north, "--to", south, "--all"):
+    with following(tmp_path / "errors", north, "--cluster", south, "--all"):
         wait_for(lambda: is_replicated(north, south), "the databases to be replicated")
     with open_ledgers(north, "1", "shop") as ledgers:
         ledgers.transfer("second", "1", "shop")
@@ -251,7 +251,7 @@ def test_a_database_moves_to_another_cluster_and_back_while_a_writer_runs(
     run("database", "create", "other", *{name} - {"1"}, "--addresses", south)
 
     def move(source: str, target: str) -> None:
-        with following(tmp_path / "errors", source, "--to", target):
+        with following(tmp_path / "errors", source, "--cluster", target):
             nodes, _, database = target.partition("/")
             wait_for(
                 lambda: any(
@@ -269,7 +269,7 @@ def test_a_database_moves_to_another_cluster_and_back_while_a_writer_runs(
             assert last_tids(south)[name] > last_tids(north)["shop"]
             with open_ledgers(north, "blog") as ledgers:
                 ledgers.transfer("stays", "blog")
-            assert "shop has moved" in run("backup", tmp_path / "backup", "--from", north, "--all")
+            assert "shop has moved" in run("backup", tmp_path / "backup", "--cluster", north, "--all")
             move(new, old)
     finally:
         db.close()

@@ -73,7 +73,7 @@ def test_the_metrics_follow_the_backup_job(tmp_path: Path, without_backup: bool)
         assert sample("database_lacks_backup") == 0
         write(shop := hosting.database("shop"), answer=42)
         assert sample("database_lacks_backup") == (not without_backup)
-        run("backup", tmp_path / "backup", "--from", nodes.addresses, "--all", "--expect-every", "1h")
+        run("backup", tmp_path / "backup", "--cluster", nodes.addresses, "--all", "--expect-every", "1h")
         (copy,) = hosting.catalog.list().databases[1].copies
         assert copy.deadline - copy.complete == pytest.approx(100 * MINUTE)
         assert (sample("database_lacks_backup"), sample("copy_overdue", copy=copy.name)) == (0, 0)

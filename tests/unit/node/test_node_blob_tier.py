@@ -77,11 +77,11 @@ def test_offloaded_blobs_are_read_undone_exported_and_backed_up(
     with site.open() as db, db.transaction() as connection:
         db.undo(db.undoLog(0, 1)[0]["id"], connection.transaction_manager.get())
     assert site.read("large") == LARGE
-    run("export", tmp_path / "Data.fs", "--blob-dir", tmp_path / "exported", "--from", site.addresses)
+    run("export", tmp_path / "Data.fs", "--blob-dir", tmp_path / "exported", "--cluster", site.addresses)
     exported = {path.read_bytes() for path in (tmp_path / "exported").rglob("*.blob")}
     assert exported == {LARGE, MEDIUM, SMALL, b"replaced"}
-    assert "primary data" in run("backup", site.store, "--from", site.addresses, status=2)
-    run("backup", tmp_path / "backup", "--from", site.addresses)
+    assert "primary data" in run("backup", site.store, "--cluster", site.addresses, status=2)
+    run("backup", tmp_path / "backup", "--cluster", site.addresses)
     assert "the restore needs about 1." in run("restore", tmp_path / "backup", "--dir", tmp_path / "restored")
     assert Site(f"embedded:{tmp_path}/restored", tmp_path).read("large") == LARGE
     run("verify", site.addresses)
@@ -96,7 +96,7 @@ def test_objects_are_deleted_only_after_two_sweeps_and_the_grace_period(site: Si
     site.write("blog", large=LARGE[1:])
     assert site.offload()["blobs"] == 4 and site.read("large", "shop") == LARGE[::-1]
     assert "serves all databases" in run(
-        "blobs", "offload", site.store, "--from", f"{site.addresses}/shop", status=2
+        "blobs", "offload", site.store, "--cluster", f"{site.addresses}/shop", status=2
     )
     (foreign := site.objects()[0].with_name("notes.txt")).write_text("not ours")
     hosting.catalog.drop("blog", force=True)
@@ -193,7 +193,7 @@ def test_a_full_store_is_swept(site: Site, monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_missing_and_corrupt_objects_are_found_and_repaired(site: Site, tmp_path: Path) -> None:
     site.offload()
-    run("backup", tmp_path / "backup", "--from", site.addresses)
+    run("backup", tmp_path / "backup", "--cluster", site.addresses)
     site.write(later=MEDIUM[::-1] + b"!")
     site.offload()
     medium, later, large = site.objects()
@@ -273,7 +273,7 @@ def test_only_the_owner_uses_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyP
     original, copy, stranger = (Site(f"embedded:{tmp_path / name}", tmp_path) for name in ("a", "b", "c"))
     for site in (original, stranger):
         site.write(large=LARGE)
-    assert "other files" in run("blobs", "offload", tmp_path, "--from", original.addresses, status=1)
+    assert "other files" in run("blobs", "offload", tmp_path, "--cluster", original.addresses, status=1)
     preview = original.blobs("offload", "--after", "0", "--dry-run", status=1)
     assert "would offload 1 blob (" in preview and "this node has no blob store" in preview
     monkeypatch.setenv("RAFTSTORAGE_BLOB_STORE", str(original.store))
@@ -370,7 +370,7 @@ def test_epochs_begun_in_another_location_leave_no_gap_for_a_clone(
     shutil.copytree(site.store, tmp_path / "old")
     for _ in range(3):
         assert "not the offloader's" in run(
-            "blobs", "offload", tmp_path / "old", "--from", site.addresses, status=1
+            "blobs", "offload", tmp_path / "old", "--cluster", site.addresses, status=1
         )
     site.offload()
     assert sorted(int(path.name) for path in site.store.glob("epochs/*")) == [1, 2, 3, 4, 5]
@@ -380,7 +380,7 @@ def test_epochs_begun_in_another_location_leave_no_gap_for_a_clone(
 
 def test_an_object_whose_reads_fail_is_found_and_repaired(site: Site, tmp_path: Path) -> None:
     site.offload()
-    run("backup", tmp_path / "backup", "--from", site.addresses)
+    run("backup", tmp_path / "backup", "--cluster", site.addresses)
     medium, large = site.objects()
     large.write_bytes(LARGE[::-1])
     for path in (medium, owner := site.store / owner_key(1)):
@@ -399,10 +399,10 @@ def test_repair_finds_a_database_whose_id_has_changed(hosting: Hosting, tmp_path
     old, new = f"{site.addresses}/old", f"{site.addresses}/new"
     hosting.catalog.create("old")
     site.write("old", medium=MEDIUM)
-    run("backup", backup, "--from", site.addresses, "--all")
+    run("backup", backup, "--cluster", site.addresses, "--all")
     hosting.catalog.create("new")
     if how == "restore":
-        run("restore", backup, "--storage", "old", "--to", new)
+        run("restore", backup, "--storage", "old", "--cluster", new)
     else:
         with ClusterConnections("test", SECONDS, SECONDS) as clusters:
             switch_over(clusters.open_cluster(old), clusters.open_cluster(new), old, new_takeover_id())
@@ -418,9 +418,9 @@ def test_a_mistyped_first_location_can_be_replaced(
 ) -> None:
     site.blobs("offload", "--dry-run")
     assert "Offloading will fail" not in caplog.text and "cannot be read" not in caplog.text
-    run("blobs", "offload", tmp_path / "typo", "--from", site.addresses, "--dry-run")
+    run("blobs", "offload", tmp_path / "typo", "--cluster", site.addresses, "--dry-run")
     assert f"reads blobs from {site.store}. Offloading will fail" in caplog.text
-    run("blobs", "offload", tmp_path / "typo", "--from", site.addresses, status=1)
+    run("blobs", "offload", tmp_path / "typo", "--cluster", site.addresses, status=1)
     assert "to use the new location instead, run `raftstorage blobs adopt`" in site.blobs("offload", status=1)
     site.blobs("adopt", "--yes")
     assert site.offload()["blobs"] == 2

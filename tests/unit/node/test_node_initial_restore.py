@@ -22,7 +22,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with start_nodes(directory, 1) as nodes, Hosting(nodes) as hosting:
         hosting.catalog.create(["shop"])
         write(hosting.database("shop"), state="saved")
-        run("backup", directory / "backup", "--from", nodes.addresses, "--all")
+        run("backup", directory / "backup", "--cluster", nodes.addresses, "--all")
     return directory / "backup"
 
 
@@ -37,7 +37,7 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
             nodes.stop(1)
             nodes.start(1)
 
-        restore = ("restore", backup, "--initial", "--to", nodes.addresses)
+        restore = ("restore", backup, "--initial", "--cluster", nodes.addresses)
         assert list_admitted() == []
         for name in ("", "shop"):  # the restore has not created `shop` yet
             with pytest.raises(ClientDisconnected, match="until it has been restored"):
@@ -46,7 +46,7 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
 
         # An attempt that restores everything, but ends before it has recorded that.
         assert begin_initial_restore(hosting.catalog)
-        run("restore", backup, "--all", "--to", nodes.addresses)
+        run("restore", backup, "--all", "--cluster", nodes.addresses)
         restart()
         assert list_admitted() == ["restore"]
         report = run("status", nodes.addresses, status=1)
@@ -70,7 +70,7 @@ def test_clients_wait_for_the_restore_which_runs_once(backup: Path, tmp_path: Pa
 def test_a_restore_needs_the_option(backup: Path, tmp_path: Path) -> None:
     with start_nodes(tmp_path, 1) as nodes:
         assert "do not have --await-restore" in run(
-            "restore", backup, "--initial", "--to", nodes.addresses, status=1
+            "restore", backup, "--initial", "--cluster", nodes.addresses, status=1
         )
 
 
@@ -90,8 +90,8 @@ def test_a_refused_restore_is_reported_and_holds_back_only_new_backups(
     backup: Path, tmp_path: Path, recorded: str | None, is_refused_by_source: dict[str, bool]
 ) -> None:
     with start_nodes(tmp_path, 1, await_restore=recorded is not None) as nodes:
-        restore = ("restore", backup, "--initial", "--to", nodes.addresses)
-        recurring = ("--from", nodes.addresses, "--expect-every=1h")
+        restore = ("restore", backup, "--initial", "--cluster", nodes.addresses)
+        recurring = ("--cluster", nodes.addresses, "--expect-every=1h")
         if recorded is not None:
             run(*restore, f"--source={recorded}")
         with Hosting(nodes) as hosting:
@@ -119,7 +119,7 @@ def test_a_refused_restore_is_reported_and_holds_back_only_new_backups(
                 new = tmp_path / f"{kind}-{number}"
                 run("backup", new, *recurring, *options, status=is_refused)
                 assert any(each.is_file() for each in new.rglob("*")) != is_refused
-        run("backup", tmp_path / "by-hand", "--from", nodes.addresses, "--all")
+        run("backup", tmp_path / "by-hand", "--cluster", nodes.addresses, "--all")
 
 
 @pytest.mark.parametrize("has_data", [False, True])
@@ -128,9 +128,9 @@ def test_the_charts_restore_creates_empty_databases(tmp_path: Path, has_data: bo
         hosting.catalog.create(["empty", "shop"])
         if has_data:
             write(hosting.database("shop"), state="saved")
-        run("backup", tmp_path / "backup", "--from", nodes.addresses, "--all")
+        run("backup", tmp_path / "backup", "--cluster", nodes.addresses, "--all")
     with start_nodes(tmp_path / "new", 1, await_restore=True) as nodes, Hosting(nodes) as hosting:
         options = [] if has_data else ["--allow-empty"]
-        run("restore", tmp_path / "backup", "--initial", "--to", nodes.addresses, *options)
+        run("restore", tmp_path / "backup", "--initial", "--cluster", nodes.addresses, *options)
         assert read(hosting.database("empty")) == {}
         assert read(hosting.database("shop")) == ({"state": "saved"} if has_data else {})

@@ -330,7 +330,7 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
     assert entrance in run("database", "list", address)
     if entrance == "tunnel":
         run("verify", address)
-        run("backup", str(tmp_path / "backup"), "--from", address)
+        run("backup", str(tmp_path / "backup"), "--cluster", address)
         run("pack", address, "--days", "30")
 
 
@@ -442,7 +442,9 @@ def test_a_secondary_site_follows_through_one_address(tmp_path, wait_for):
         primary.set_mode("refused")
         with open_database(address) as db:
             write(db, value="copied")
-        follower = ForkedProcess(COMMAND, ["follow", address, "--to", secondary.addresses], tmp_path / "errors")
+        follower = ForkedProcess(
+            COMMAND, ["follow", address, "--cluster", secondary.addresses], tmp_path / "errors"
+        )
         try:
             with open_database(address) as db, closing(ClientStorage(secondary.addresses, read_only=True)) as copy:
                 wait_for(lambda: copy.lastTransaction() == db.lastTransaction(), "the copy")

@@ -120,7 +120,7 @@ def test_a_denied_caller_is_told_so_and_is_logged_once(
                 admin.get_site_role(hosting.storage("shop", tls=tls).cluster)
         else:
             location = f"{secured.nodes.addresses}/{RIVAL}"
-            done = CliRunner().invoke(app, [*path.split(), "--database", location, "--tls", str(tls)])
+            done = CliRunner().invoke(app, [*path.split(), "--cluster", location, "--tls", str(tls)])
             assert done.exit_code and "denied" in done.output, done.output
             assert not re.search("unavailable|respond|no answer|use --tls", done.output), done.output
     records = [each for each in caplog.records if each.getMessage().startswith("refused ")]

@@ -123,5 +123,5 @@ def test_an_embedded_directory_opens_only_its_default_database(tmp_path: Path) -
         assert plain.storage.cluster.limits.database == "1"
     assert "raftstorage serve" in run("pack", f"raftstorage+embedded://{directory}?storage=shop", status=1)
     source = f"raftstorage+embedded://{tmp_path}/plain?storage=main"
-    run("export", str(tmp_path / "Data.fs"), "--from", source)
-    run("import", str(tmp_path / "Data.fs"), "--to", f"raftstorage+embedded://{tmp_path}/new?storage=main")
+    run("export", str(tmp_path / "Data.fs"), "--cluster", source)
+    run("import", str(tmp_path / "Data.fs"), "--cluster", f"raftstorage+embedded://{tmp_path}/new?storage=main")

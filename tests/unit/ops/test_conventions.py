@@ -53,7 +53,7 @@ def test_the_database_comes_from_the_variable_unless_it_is_given(tmp_path: Path)
     assert (bool(listed.stdout), listed.stderr) == (True, "")
     assert run(app, ["log", "--until", "1h"]).stdout == ""
     other = CliRunner(env={"RAFTSTORAGE_URI": "nonsense"}).invoke
-    for args in ([uri], ["--database", uri], ["--addresses", f"embedded:{tmp_path}/data"]):
+    for args in ([uri], ["--cluster", uri], ["--database", uri], ["--addresses", f"embedded:{tmp_path}/data"]):
         assert other(app, ["log", *args]).stdout == listed.stdout
         assert other(app, ["shell", *args, "-c", "print(root['n'])"]).stdout == "1\n"
     assert "given twice" in other(app, ["log", uri, "--database", uri]).stderr

@@ -21,12 +21,12 @@ pytestmark = pytest.mark.integration
 
 #: Commands to run in this order, and the title of the bar that each shows.
 LONG_COMMANDS = {
-    "backup ./backup --from embedded:data": "backing up",
+    "backup ./backup --cluster embedded:data": "backing up",
     "backup verify ./backup": "verifying",
     "backup try ./backup": "restoring",
     "restore ./backup --dir restored": "restoring",
-    "export Data.fs --from embedded:data": "copying",
-    "import Data.fs --to embedded:imported": "copying",
+    "export Data.fs --cluster embedded:data": "copying",
+    "import Data.fs --cluster embedded:imported": "copying",
     "pack embedded:data --dry-run": "reading",
     "verify embedded:data": "node 1",
 }
@@ -63,13 +63,13 @@ def test_revert_counts_the_objects_that_it_reads_and_writes(monkeypatch: pytest.
         db.run(lambda connection: connection.root["folder"][0].clear())
     terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
     monkeypatch.setattr(progress, "Console", lambda **_: terminal)
-    done = CliRunner().invoke(app, ["revert", "folder", "--at", before, "--database", "embedded:data"])
+    done = CliRunner().invoke(app, ["revert", "folder", "--at", before, "--cluster", "embedded:data"])
     assert done.exit_code == 0, done.output
     assert re.search(r"reading.* 3/3 objects.*reverting.* 1/1 objects", screen.getvalue(), re.DOTALL)
 
 
 def test_restore_prints_a_command_that_a_shell_can_run() -> None:
-    assert CliRunner().invoke(app, ["backup", "./backup", "--from", "embedded:data"]).exit_code == 0
+    assert CliRunner().invoke(app, ["backup", "./backup", "--cluster", "embedded:data"]).exit_code == 0
     done = CliRunner().invoke(app, ["restore", "./backup", "--dir", "my data"])
     assert done.stdout.endswith("raftstorage serve --dir 'my data'\n")
 

@@ -126,8 +126,8 @@ def build(directory: Path, state: str, monkeypatch: pytest.MonkeyPatch, step: fl
             assert is_recorded.wait(30)
         set_clock(real + 5 * step + afterwards)
         site = Site(directory, real + 2.5 * step, tids[1], clock.now)
-        command("backup", "make", site.backup, "--from", nodes.addresses)
-        command("backup", "make", f"{site.backup}-all", "--from", nodes.addresses, "--all")
+        command("backup", "make", site.backup, "--cluster", nodes.addresses)
+        command("backup", "make", f"{site.backup}-all", "--cluster", nodes.addresses, "--all")
     clock.date_files(directory)
     (directory / "node-1").rename(directory / "db")
     return site
@@ -151,8 +151,8 @@ def site(built: tuple[str, Site], tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def continue_backup(site: Site) -> None:
-    command("backup", "adopt", site.backup, "--from", site.address, "--yes")  # each test has a copy of the node
-    command("backup", "make", site.backup, "--from", site.address)
+    command("backup", "adopt", site.backup, "--cluster", site.address, "--yes")  # each test has a copy of the node
+    command("backup", "make", site.backup, "--cluster", site.address)
 
 
 def read_at(site: Site, at: str) -> int:
@@ -190,7 +190,9 @@ def restore(site: Site, at: str, suffix: str = "", *options: str) -> int:
 
 
 def restore_in_place(site: Site, at: str, suffix: str = "", *options: str) -> int:
-    command("restore", site.backup + suffix, "--in-place", "--at", at, "--to", site.address, "--yes", *options)
+    command(
+        "restore", site.backup + suffix, "--in-place", "--at", at, "--cluster", site.address, "--yes", *options
+    )
     return read_value(site.address)
 
 
@@ -212,7 +214,7 @@ def read_restored_copy(site: Site, at: str) -> int:
 
 def read_imported_copy(site: Site, at: str) -> int:
     copy = Site(site.directory / "copy", site.asked, site.tid, site.now)
-    command("import", f"backup:{site.backup}", "--to", copy.address)
+    command("import", f"backup:{site.backup}", "--cluster", copy.address)
     return read_at(copy, at)
 
 
@@ -277,7 +279,9 @@ def test_a_time_gives_the_right_state_or_is_in_doubt(
 
 
 def test_export_warns_of_the_time(built: tuple[str, Site], site: Site, caplog: pytest.LogCaptureFixture) -> None:
-    shown = command("export", site.directory / "Data.fs", "--from", site.address, "--since", site.when.isoformat())
+    shown = command(
+        "export", site.directory / "Data.fs", "--cluster", site.address, "--since", site.when.isoformat()
+    )
     assert (DOUBT in caplog.text) == (built[0] != "right")
     assert "2 transactions" in shown or built[0] != "right"
 
@@ -352,7 +356,7 @@ def test_commands_keep_to_the_trusted_time_after_a_reboot_with_a_wrong_clock(
             db.pack(days=7)
         with closing(ZODB.DB(ClientStorage(nodes.addresses))) as zodb:
             zodb.pack(days=7)
-        command("backup", "make", backup, "--from", nodes.addresses)
+        command("backup", "make", backup, "--cluster", nodes.addresses)
         clock.date_files(Path(backup))
         command("backup", "prune", backup, "--keep", "7d")
         assert read_value(nodes.addresses, tids[0]) == read_value(BackupStorage(backup, at=tids[0])) == 1

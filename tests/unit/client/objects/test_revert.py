@@ -51,7 +51,7 @@ def test_revert_restores_one_folder(db_address: str, tmp_path: Path, gone: str, 
     if (gone, path) == ("changed", "reports"):
         command += ["--shared", "include"]  # `index` also refers to `may`
     if gone == "packed away":
-        assert CliRunner().invoke(app, ["backup", f"{tmp_path}/backup", "--from", db_address]).exit_code == 0
+        assert CliRunner().invoke(app, ["backup", f"{tmp_path}/backup", "--cluster", db_address]).exit_code == 0
         command += ["--backup", f"{tmp_path}/backup"]
     with open_database(db_address, blob_dir=tmp_path / "blobs") as db:
         if gone != "changed":

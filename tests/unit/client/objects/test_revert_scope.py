@@ -112,7 +112,7 @@ def test_connection_revert_accepts_only_a_backup_of_its_own_database(db_address,
     for location in (db_address, other):
         with root_of(location) as root:
             root["reports"] = Item(text="good")
-    assert CliRunner().invoke(app, ["backup", backup, "--from", db_address]).exit_code == 0
+    assert CliRunner().invoke(app, ["backup", backup, "--cluster", db_address]).exit_code == 0
     for location, expected in ((db_address, "good"), (other, "later")):
         with open_database(location) as db, open_database(f"backup:{backup}") as old, old.connect() as past:
             with db.transaction() as connection:
@@ -188,7 +188,7 @@ def test_a_shared_blob_is_listed_when_reverting_from_a_backup(db_address, tmp_pa
         root["photo"] = Blob(b"old")
         root["reports"] = PersistentMapping(file=Blob(b"old"), photo=root["photo"])
     tid, backup = last_tid(db_address), f"{tmp_path}/backup"
-    assert CliRunner().invoke(app, ["backup", backup, "--from", db_address]).exit_code == 0
+    assert CliRunner().invoke(app, ["backup", backup, "--cluster", db_address]).exit_code == 0
     with root_of(db_address) as root:
         for blob in root["reports"].values():
             with blob.open("w") as file:
@@ -210,7 +210,10 @@ def test_a_backup_of_another_database_is_refused_but_a_predecessors_is_not(db_ad
         root["reports"], root["unchanged"] = Item(text="good"), Item()
     tid, backup = last_tid(db_address), f"{tmp_path}/backup"
     restored, other = (f"embedded:{tmp_path}/{name}" for name in ("restored", "other"))
-    for command in (["backup", backup, "--from", db_address], ["import", f"backup:{backup}", "--to", restored]):
+    for command in (
+        ["backup", backup, "--cluster", db_address],
+        ["import", f"backup:{backup}", "--cluster", restored],
+    ):
         assert CliRunner().invoke(app, command).exit_code == 0
     for location in (restored, other):
         with root_of(location) as root:
@@ -231,7 +234,7 @@ def test_a_backup_reports_the_time_reached_and_leaves_no_dangling_parent(db_addr
     with root_of(db_address) as root:
         root["reports"] = PersistentMapping(link=Item(__parent__=Item(name="packed away")))
     reached, backup = last_tid(db_address), f"{tmp_path}/backup"
-    assert CliRunner().invoke(app, ["backup", backup, "--from", db_address]).exit_code == 0
+    assert CliRunner().invoke(app, ["backup", backup, "--cluster", db_address]).exit_code == 0
     with root_of(db_address) as root:
         root["reports"].clear()
     with open_database(db_address) as db:

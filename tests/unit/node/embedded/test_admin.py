@@ -27,12 +27,12 @@ def test_commands_are_served_by_the_owning_process(disk_directory: Path, monkeyp
         with db.transaction("the first") as connection:
             connection.root["n"] = 1
         tid = db.storage.lastTransaction()
-        assert "2 transactions" in run("backup", backup, "--from", address)
+        assert "2 transactions" in run("backup", backup, "--cluster", address)
         assert "the first" in run("log", "--addresses", address)
         run("undo", tid.hex(), "--addresses", address)
         run("shell", address, "--command", "root['n'] = 2; transaction.commit()")
         run("revert", "0x0", "--at", tid.hex(), "--addresses", address)
-        run("export", f"{disk_directory}/Data.fs", "--from", address)
+        run("export", f"{disk_directory}/Data.fs", "--cluster", address)
         run("pack", "--addresses", address)
         (copy,) = list_subscriptions(db.storage.cluster)
         assert "all is well" in run("status", "--addresses", address)

@@ -50,7 +50,7 @@ def test_processes_share_a_directory_and_survive_a_killed_daemon(db_address: str
         assert other.ask("count theirs") == "1"  # served by this process
         wait_for(lambda: db.storage.cluster.local_node is None, "a daemon to take over the directory")
         wait_for(
-            lambda: "raftstorage clients --database embedded:" in describe_process(owner(db_address)),
+            lambda: "raftstorage clients --cluster embedded:" in describe_process(owner(db_address)),
             "the daemon's description to show its address",
         )
         for n in range(2, 5):

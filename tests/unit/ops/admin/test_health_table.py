@@ -70,7 +70,7 @@ def add_data(site: Site) -> None:
 def back_up(site: Site, every: tuple[str, ...] = ("--expect-every", "1h")) -> str:
     """Back up all databases, and return the subscriber's name."""
     add_data(site)
-    run("backup", site.directory / "backup", "--from", site.hosting.addresses, "--all", *every)
+    run("backup", site.directory / "backup", "--cluster", site.hosting.addresses, "--all", *every)
     return str(site.hosting.catalog.list().databases[0].copies[0].name)
 
 
@@ -133,14 +133,14 @@ def move_directory(site: Site) -> None:
     nodes.stop(1)
     nodes.start(1, directory=shutil.copytree(nodes.options[1].directory, site.directory / "moved"))
     polling.wait_for(lambda: nodes.nodes[1].driver.committed_membership.past, "the new timeline")
-    run("backup", site.directory / "backup", "--from", nodes.addresses, "--all", status=1)
+    run("backup", site.directory / "backup", "--cluster", nodes.addresses, "--all", status=1)
 
 
 def restore_spare(site: Site, *, is_finished: bool = True) -> None:
     """Restore into a spare database, and run the scheduled pack of three days later."""
     back_up(site)
     site.hosting.catalog.create(["spare"])
-    run("restore", site.directory / "backup", "--to", f"{site.hosting.addresses}/spare")
+    run("restore", site.directory / "backup", "--cluster", f"{site.hosting.addresses}/spare")
     if not is_finished:
         begin_filling(site.cluster("spare"))
     find_skip_reason(
@@ -229,7 +229,7 @@ def back_up_as_tenant(site: Site) -> None:
 
 def try_backup(site: Site) -> None:
     back_up(site)
-    run("backup", "try", site.directory / "backup", "--from", site.hosting.addresses, "--all")
+    run("backup", "try", site.directory / "backup", "--cluster", site.hosting.addresses, "--all")
 
 
 def verify(site: Site) -> None:
@@ -259,7 +259,7 @@ def offload(site: Site) -> None:
     (site.directory / "blobs").mkdir()
     site.hosting.nodes.stop(1)
     site.hosting.nodes.start(1, blob_store=str(site.directory / "blobs"))
-    run("blobs", "offload", site.directory / "blobs", "--from", site.hosting.addresses)
+    run("blobs", "offload", site.directory / "blobs", "--cluster", site.hosting.addresses)
 
 
 def halt_blob_store(site: Site) -> None:

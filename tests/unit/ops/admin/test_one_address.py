@@ -158,5 +158,5 @@ def test_a_client_is_ended_on_the_node_that_has_its_session() -> None:
         cluster = MockCluster(0, "lagging", stack)
         cluster.restart_proxy(3)  # the leader also lists the clients, and the victim gets the next call
         client = f"client of node {cluster.leader}"
-        result = CliRunner().invoke(clients_app, ["end", client, "--database", cluster.proxy, "--timeout", "30"])
+        result = CliRunner().invoke(clients_app, ["end", client, "--cluster", cluster.proxy, "--timeout", "30"])
     assert (result.exit_code, cluster.ended) == (0, [(cluster.leader, client)]), result.output

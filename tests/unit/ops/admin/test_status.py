@@ -283,7 +283,7 @@ def test_advice_matches_the_reason_a_node_does_not_respond() -> None:
         f"{ADDRESSES[1]} is in no cluster yet\n  -> start the nodes that its log says it is waiting for",
     ]
     assert [finding.advice for finding in diagnose([lost])] == [
-        "give the nodes' addresses with --database",
+        "give the nodes' addresses with --cluster",
         "correct the address, or add the name to DNS",
     ]
 
@@ -561,7 +561,7 @@ def test_a_command_that_needs_a_port_explains_how_to_serve_a_directory(command: 
     result = CliRunner().invoke(app, [*command.split(), "--addresses", "embedded:./my data"])
     assert result.exit_code == 2
     assert (
-        "raftstorage serve --dir './my data'`, then repeat the command with --database 127.0.0.1:7441"
+        "raftstorage serve --dir './my data'`, then repeat the command with --cluster 127.0.0.1:7441"
         in result.output
     )
 

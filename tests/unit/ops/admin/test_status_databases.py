@@ -53,7 +53,7 @@ def test_a_finding_names_its_database_also_in_the_advice() -> None:
     for leader in (node("leader", DEFAULT, shop(copies=lost)), node("leader", database="shop", copies=lost)):
         (finding,) = diagnose([leader])
         assert finding.text == "database shop: the subscriber 'nightly' is missing from its location"
-        assert finding.advice.endswith("raftstorage unsubscribe nightly --database db1:7441/shop")
+        assert finding.advice.endswith("raftstorage unsubscribe nightly --cluster db1:7441/shop")
         assert assess_health([leader]) == "degraded"
 
 

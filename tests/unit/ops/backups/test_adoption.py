@@ -17,7 +17,7 @@ def test_a_recovered_cluster_changes_nothing_until_it_adopts_the_backup(tmp_path
         hosting.catalog.create(["shop"])
         write(hosting.database("shop"), orders=1)
         hosting.close()
-        back_up = "backup", backup, "--from", nodes.addresses, "--all"
+        back_up = "backup", backup, "--cluster", nodes.addresses, "--all"
         run(*back_up)
         nodes.stop(1)
         with open_for_recovery(nodes.options[1].directory) as recovery:
@@ -27,7 +27,7 @@ def test_a_recovered_cluster_changes_nothing_until_it_adopts_the_backup(tmp_path
         files = set(backup.rglob("*"))
         assert "backup adopt" in run(*back_up, status=1)
         assert set(backup.rglob("*")) == files
-        assert len(run_json("backup", "adopt", backup, "--from", nodes.addresses, "--yes")["adopted"]) == 2
+        assert len(run_json("backup", "adopt", backup, "--cluster", nodes.addresses, "--yes")["adopted"]) == 2
         assert not any(each.held_jobs for each in hosting.catalog.list().databases)
         assert run_json(*back_up)["databases"]["shop"]["transactions"] == 1
 
@@ -55,7 +55,7 @@ def test_copies_need_the_adoption_only_if_a_majority_starts_together(tmp_path, w
     with start_nodes(tmp_path / "nodes", 3) as nodes:
         with Hosting(nodes) as hosting:
             write(hosting.database(), orders=1)
-        back_up = "backup", tmp_path / "backup", "--from", nodes.addresses
+        back_up = "backup", tmp_path / "backup", "--cluster", nodes.addresses
         run(*back_up)
         for numbers in [[1, 2, 3]] if is_together else [[1], [2], [3]]:
             start_copies(nodes, numbers, wait_for)

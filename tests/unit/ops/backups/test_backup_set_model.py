@@ -134,7 +134,7 @@ class Model(ExitStack):
 
     def restore(self, at):
         with closing(Nodes(self.directory / f"restored-{next(self._numbers)}", count=1)) as target:
-            names = run_json("restore", self.location, "--all", "--at", at.hex(), "--to", target.addresses)[
+            names = run_json("restore", self.location, "--all", "--at", at.hex(), "--cluster", target.addresses)[
                 "databases"
             ]
             return {name: read_entries(f"{target.addresses}/{name}") for name in names}

@@ -27,7 +27,7 @@ def backup(hosting, tmp_path):
     hosting.catalog.create(["shop"])
     write(hosting.database("shop"), state="saved")
     hosting.close()
-    run("backup", tmp_path / "backup", "--from", hosting.addresses, "--all")
+    run("backup", tmp_path / "backup", "--cluster", hosting.addresses, "--all")
     return tmp_path / "backup"
 
 
@@ -38,7 +38,7 @@ def read_files(directory):
 def test_a_dry_run_changes_nothing_and_predicts_the_prune(hosting, backup):
     write(hosting.database("shop"), state="after the cut")
     (directory,) = backup.glob("databases/*")
-    run("backup", directory, "--from", f"{hosting.addresses}/shop")
+    run("backup", directory, "--cluster", f"{hosting.addresses}/shop")
     before, prune = read_files(backup), ("backup", "prune", backup, "--keep", "0d")
     preview = run_json(*prune, "--dry-run")["databases"]["shop"]
     assert preview["dropped"]
@@ -61,7 +61,7 @@ def test_a_cut_that_cannot_be_restored_is_not_published_or_pruned_to(hosting, ba
     before = set(backup.glob("CUT-*"))
     monkeypatch.setattr(BackupSet, "stored_point", Mock(**behaviour))
     monkeypatch.setattr(BackupSet, "prune", Mock())
-    run("backup", backup, "--from", hosting.addresses, "--all", "--keep", "0d", status=1)
+    run("backup", backup, "--cluster", hosting.addresses, "--all", "--keep", "0d", status=1)
     assert set(backup.glob("CUT-*")) == before
     BackupSet.prune.assert_not_called()
 
@@ -69,17 +69,19 @@ def test_a_cut_that_cannot_be_restored_is_not_published_or_pruned_to(hosting, ba
 def test_a_named_database_is_not_restored_into_the_default_database_of_its_name(hosting, backup):
     hosting.catalog.rename("shop", "old")
     hosting.catalog.rename("1", "shop")
-    assert "default database has that name" in run("restore", backup, "--all", "--to", hosting.addresses, status=1)
+    assert "default database has that name" in run(
+        "restore", backup, "--all", "--cluster", hosting.addresses, status=1
+    )
     assert hosting.storage().lastTransaction() == bytes(8)
 
 
 def test_an_ambiguous_name_is_not_restored(hosting, backup):
     hosting.catalog.drop("shop", force=True)
     hosting.catalog.create(["shop"])
-    run("backup", backup, "--from", hosting.addresses, "--all")
+    run("backup", backup, "--cluster", hosting.addresses, "--all")
     hosting.catalog.drop("shop", force=True)
-    run("backup", backup, "--from", hosting.addresses, "--all")
-    assert "give an id" in run("restore", backup, "--storage", "shop", "--to", hosting.addresses, status=2)
+    run("backup", backup, "--cluster", hosting.addresses, "--all")
+    assert "give an id" in run("restore", backup, "--storage", "shop", "--cluster", hosting.addresses, status=2)
     assert hosting.storage().lastTransaction() == bytes(8)
 
 
@@ -89,9 +91,9 @@ def test_databases_are_not_restored_in_place_without_a_common_point(hosting, bac
     first = next(iter(shop.storage.iterator())).tid.hex()
     hosting.catalog.create(["blog"])
     write(hosting.database("blog"), state="saved")
-    run("backup", backup, "--from", hosting.addresses, "--all")
+    run("backup", backup, "--cluster", hosting.addresses, "--all")
     write(shop, state="current")
-    restore = "--in-place", "--yes", "--to", location, "--with", "blog"
+    restore = "--in-place", "--yes", "--cluster", location, "--with", "blog"
     assert "not made with backup --all" in run("restore", single, *restore, status=1)
     for at, status, message in [
         (first, 1, "not in the backup at that time"),
@@ -99,7 +101,7 @@ def test_databases_are_not_restored_in_place_without_a_common_point(hosting, bac
         ("2200-01-01", 2, "complete only up to"),
     ]:
         assert message in run("restore", backup, *restore, "--at", at, status=status)
-    undo = "undo", shop.lastTransaction().hex(), "--database", location
+    undo = "undo", shop.lastTransaction().hex(), "--cluster", location
     assert "given twice" in run(*undo, "--with", "shop", status=2)
     assert read(shop) == {"state": "current"}
 

@@ -45,7 +45,7 @@ class Site:
         return Archive(DirectoryStore(self.location))
 
     def back_up(self):
-        run_cli(0, "backup", self.location, "--from", self.address)
+        run_cli(0, "backup", self.location, "--cluster", self.address)
 
     def prune(self):
         run_cli(0, "backup", "prune", self.location, "--keep", "0d")
@@ -138,7 +138,15 @@ def prepare_restore(site):
 def prepare_in_place(site):
     def restore():
         run_cli(
-            0, "restore", site.location, "--to", site.address, "--in-place", "--yes", "--at", site.tids[-1].hex()
+            0,
+            "restore",
+            site.location,
+            "--cluster",
+            site.address,
+            "--in-place",
+            "--yes",
+            "--at",
+            site.tids[-1].hex(),
         )
         with site.db.transaction() as connection:
             for name, blob in connection.root().items():
@@ -276,12 +284,12 @@ def test_a_restore_commits_everything_before_a_missing_blob_and_resumes_there(si
     (lost,) = (path for path in site.location.glob("blobs/*/*") if path.read_bytes().startswith(b"blob-5"))
     lost.rename(kept := site.directory / "kept")
     ClientStorage(target := f"embedded:{site.directory}/copy").close()
-    assert lost.name in run_cli(1, "restore", site.location, "--to", target)
+    assert lost.name in run_cli(1, "restore", site.location, "--cluster", target)
     with open_cluster(target, "restore", 60) as cluster:
         assert cluster.read_point() == site.tids[4]
     kept.rename(lost)
     intercept("stream", overlap := Overlap())
-    run_cli(0, "restore", site.location, "--to", target)
+    run_cli(0, "restore", site.location, "--cluster", target)
     assert len(overlap.names) == BLOBS - 5
     site.assert_copy("copy", site.tids[-1])
 
@@ -324,8 +332,8 @@ def test_a_backup_and_a_restore_are_killed_with_requests_in_flight(tmp_path):
         expected = digest(db.storage, last)
     ClientStorage(target).close()
     for method, *words in (
-        ("move_in", "backup", location, "--from", source),
-        ("stream", "restore", location, "--to", target),
+        ("move_in", "backup", location, "--cluster", source),
+        ("stream", "restore", location, "--cluster", target),
     ):
         killed = subprocess.run([sys.executable, "-c", KILLED_COMMAND, method, *words], check=False)
         assert killed.returncode == -signal.SIGKILL

@@ -111,7 +111,7 @@ class ModelDatabase:
         self.commit(changes)
 
     def back_up(self):
-        run("backup", self._backup, "--from", self.location)
+        run("backup", self._backup, "--cluster", self.location)
         return Archive(open_store(self._backup))
 
     def pack(self, rng):

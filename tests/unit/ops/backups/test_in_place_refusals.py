@@ -71,7 +71,9 @@ def test_unusable_targets_and_points_are_refused(db, source, target, monkeypatch
 def test_a_fenced_site_is_not_restored(db, db_address, source, target):
     set_site_role(target, pb.Stand(stop={"takeover": os.urandom(16), "site": f"{db_address}-other"}))
     for options in ([], ["--in-place", "--yes"]):
-        assert "fenced site" in run("restore", source.archive.store.name, "--to", db_address, *options, status=1)
+        assert "fenced site" in run(
+            "restore", source.archive.store.name, "--cluster", db_address, *options, status=1
+        )
     assert read(db) == {"state": "current"}
 
 

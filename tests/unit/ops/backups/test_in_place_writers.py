@@ -36,10 +36,10 @@ def restore(db_address, tmp_path):
     with open_database(db_address) as db:
         with db.transaction() as connection:
             connection.root.price, connection.root.order = PersistentMapping(value=1), PersistentMapping()
-        run("backup", f"{tmp_path}/backup", "--from", db_address)
+        run("backup", f"{tmp_path}/backup", "--cluster", db_address)
         with db.transaction() as connection:
             connection.root.price["value"] = 2
-        yield lambda: run("restore", f"{tmp_path}/backup", "--to", db_address, "--in-place", "--yes")
+        yield lambda: run("restore", f"{tmp_path}/backup", "--cluster", db_address, "--in-place", "--yes")
 
 
 @contextmanager

@@ -29,7 +29,7 @@ def location(tmp_path):
 @pytest.fixture
 def back_up(tmp_path, location):
     return lambda status, *options: run_cli(
-        status, "backup", location, "--from", f"embedded:{tmp_path}/data", *options
+        status, "backup", location, "--cluster", f"embedded:{tmp_path}/data", *options
     )
 
 

@@ -28,7 +28,7 @@ class Job:
         (self.name,) = (each.name for each in list_subscriptions(db.storage.cluster))
 
     def run(self, status, *options):
-        return run_cli(status, "backup", self.location, "--from", self.address, *options)
+        return run_cli(status, "backup", self.location, "--cluster", self.address, *options)
 
     def unmount(self):
         self.location.rename(self.disk)

@@ -52,7 +52,7 @@ def only_subscription(db: Database) -> Subscription:
 def test_each_test_restore_is_reported_to_the_database(
     db: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    location, source = f"{tmp_path}/backup", f"--from=embedded:{tmp_path}/data"
+    location, source = f"{tmp_path}/backup", f"--cluster=embedded:{tmp_path}/data"
     scratch = tmp_path / "room"
     scratch.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(scratch))
@@ -74,7 +74,7 @@ def test_each_test_restore_is_reported_to_the_database(
 
     with open_database(f"embedded:{tmp_path}/strange") as unrelated:
         unrelated.run(lambda connection: connection.root())
-        assert "another database" in run(1, location, f"--from=embedded:{tmp_path}/strange")
+        assert "another database" in run(1, location, f"--cluster=embedded:{tmp_path}/strange")
         assert list_subscriptions(unrelated.storage.cluster) == [], "a leftover subscription would hold back packs"
 
     other = tmp_path / "other"
@@ -88,7 +88,7 @@ def test_interrupted_first_run_is_not_a_backup(db: Database, tmp_path: Path) -> 
         """The process is killed here."""
     for args in (["list", location], ["try", location], ["verify", location]):
         assert "nothing can be restored yet" in run(1 if "try" in args else 2, *args)
-    run(0, location, "--from", source)
+    run(0, location, "--cluster", source)
     assert "any point in time" in run(0, "list", location)
 
 
@@ -103,7 +103,7 @@ def test_continuous_backup_keeps_pruning(db: Database, tmp_path: Path, monkeypat
 
     monkeypatch.setattr(job, "time", SimpleNamespace(sleep=wait, time=time.time))
     monkeypatch.setattr(job, "PRUNE_INTERVAL_SECONDS", 0.0)
-    run(130, location, f"--from=embedded:{tmp_path}/data", "--follow", "--keep=0d")
+    run(130, location, f"--cluster=embedded:{tmp_path}/data", "--follow", "--keep=0d")
     ((first, last, _),) = Archive(open_store(location)).spans()
     assert first == last == db.storage.lastTransaction()
 

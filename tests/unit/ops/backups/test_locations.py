@@ -75,7 +75,7 @@ def test_full_disk_and_inaccessible_directory(tmp_path: Path, monkeypatch: pytes
 @pytest.mark.parametrize("kind", ["directory", "bucket"])
 def test_new_backup_requires_an_empty_location(kind: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     location = f"{tmp_path}/backup" if kind == "directory" else request.getfixturevalue("bucket")
-    args = ["backup", location, f"--from=embedded:{tmp_path}/data"]
+    args = ["backup", location, f"--cluster=embedded:{tmp_path}/data"]
 
     def run(status: int, *more: str) -> str:
         done = CliRunner().invoke(app, [*args, *more])

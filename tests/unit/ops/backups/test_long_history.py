@@ -254,8 +254,8 @@ def test_a_test_restore_finds_the_dangling_references_that_the_source_lacks(
     back_up()
     if not source_lacks_it:
         commit(missing, db.storage.load(child)[0])
-    assert "--from" in run_cli(1, "backup", "try", store.name)
-    output = run_cli(int(not source_lacks_it), "backup", "try", store.name, "--from", address)
+    assert "--cluster" in run_cli(1, "backup", "try", store.name)
+    output = run_cli(int(not source_lacks_it), "backup", "try", store.name, "--cluster", address)
     assert ("the database itself" if source_lacks_it else missing.hex()) in output
 
 

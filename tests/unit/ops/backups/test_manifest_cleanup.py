@@ -35,7 +35,7 @@ class Job:
         self.run()
 
     def run(self, status=0):
-        return run_cli(status, "backup", self.location, "--from", self.address)
+        return run_cli(status, "backup", self.location, "--cluster", self.address)
 
     def open(self):
         return Archive(open_store(str(self.location)))

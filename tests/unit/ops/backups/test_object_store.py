@@ -44,13 +44,13 @@ def test_all_backup_commands_work_with_a_bucket(bucket: str, tmp_path: Path) -> 
     with open_database(source, blob_dir=tmp_path / "blobs") as db, db.transaction() as connection:
         connection.root["blob"] = Blob(b"x" * 20_000_000)
         connection.root["text"] = "one"
-    assert " 1 blob, " in run("backup", location, "--from", source)
-    assert "no new transactions" in run("backup", location, "--from", source)
+    assert " 1 blob, " in run("backup", location, "--cluster", source)
+    assert "no new transactions" in run("backup", location, "--cluster", source)
     with open_database(source) as db:
         for number in range(20):
             with db.transaction() as connection:
                 connection.root["text"] = str(number)
-    run("backup", f"{location}/", "--from", source, "--keep", "7d")
+    run("backup", f"{location}/", "--cluster", source, "--keep", "7d")
     assert json.loads(run("backup", "list", location, "--json"))["moments"][-1]["all"]
     run("backup", "verify", location)
     run("backup", "prune", location, "--keep", "1d")
@@ -79,7 +79,7 @@ def test_transient_faults_are_retried(s3: ObjectStore, bucket: str, rng: random.
     for number in range(6):
         with open_database(source, blob_dir=tmp_path / "blobs") as db, db.transaction() as connection:
             connection.root[str(number)] = Blob(rng.randbytes(1000 if number else 20_000_000))
-        run("backup", location, "--from", source)
+        run("backup", location, "--cluster", source)
     assert "the backup is intact" in run("backup", "verify", location)
     run("restore", location, "--dir", str(tmp_path / "restored"))
     assert all(each in injected for each in (None, *TRANSIENT_FAULTS))

@@ -64,18 +64,18 @@ def test_backup_follow_prune_verify_and_restore(location, tmp_path, rng, caplog)
     }
     contents = {name: rng.randbytes(size) for name, size in sizes.items()}
     commit(source, tmp_path, day=1, **{name: Blob(data) for name, data in contents.items()})
-    run("backup", location, "--from", source)
+    run("backup", location, "--cluster", source)
     files = [*store.files("blobs/"), *store.files("segments/")]
     assert sorted(file.size for file in files[:4]) == sorted(sizes.values())
-    assert "no new transactions" in run("backup", location, "--from", source)
+    assert "no new transactions" in run("backup", location, "--cluster", source)
     assert [*store.files("blobs/"), *store.files("segments/")] == files, "nothing must be uploaded again"
 
     commit(source, tmp_path, day=2, repeated=Blob(contents["small"]))
     with open_database(source) as db:
         db.pack(time.time())
-    run("backup", location, "--from", source, "--keep", "7d")
+    run("backup", location, "--cluster", source, "--keep", "7d")
 
-    command = [Path(sys.executable).with_name("raftstorage"), "backup", location, "--from", source, "--json"]
+    command = [Path(sys.executable).with_name("raftstorage"), "backup", location, "--cluster", source, "--json"]
     with open_database(source) as db:
         follower = subprocess.Popen([*command, "--follow", "--every", "0.1"], stdout=subprocess.PIPE, text=True)
         with follower:
@@ -138,12 +138,12 @@ def test_store_operations(location, monkeypatch, caplog):
 def test_offload_read_sweep_and_verify(location, tmp_path, rng, monkeypatch):
     monkeypatch.setenv("RAFTSTORAGE_BLOB_STORE", location)
     source, data = f"embedded:{tmp_path / 'data'}", rng.randbytes(object_store.PART_BYTES + 1)
-    offload = "blobs", "offload", location, "--from", source, "--after", "0", "--grace", "0"
+    offload = "blobs", "offload", location, "--cluster", source, "--after", "0", "--grace", "0"
     commit(source, tmp_path, kept=Blob(data), dropped=Blob(data[:70_000]))
     assert "offloaded 2 blobs" in run(*offload)
     commit(source, tmp_path, dropped=None)
     run("pack", source, "--days", "0")
     assert "deleted 0 unused" in run(*offload) and "deleted 1 unused" in run(*offload)
-    assert "checked 1 blob (" in run("blobs", "verify", location, "--from", source, "--read")
+    assert "checked 1 blob (" in run("blobs", "verify", location, "--cluster", source, "--read")
     with open_database(source, blob_dir=tmp_path / "empty") as db, db.transaction() as connection:
         assert Path(connection.root["kept"].committed()).read_bytes() == data

@@ -32,7 +32,7 @@ def backup(tmp_path_factory):
     path = tmp_path_factory.mktemp("backup")
     with open_database(f"embedded:{path}/data", blob_dir=path / "blobs") as db, db.transaction() as connection:
         connection.root["blob"] = Blob(CONTENT)
-    run("backup", path / "backup", "--from", f"embedded:{path}/data")
+    run("backup", path / "backup", "--cluster", f"embedded:{path}/data")
     return str(path / "backup")
 
 
@@ -153,7 +153,7 @@ def test_a_restored_database_reissues_no_oid_of_the_backup_or_of_another_restore
             return int.from_bytes(created._p_oid), db.storage.lastTransaction().hex()
 
     (_, point), (later, _) = create_object(db_address), create_object(db_address)
-    run_cli(0, "backup", tmp_path / "backup", "--from", db_address)
+    run_cli(0, "backup", tmp_path / "backup", "--cluster", db_address)
     oids = set()
     for name in ("first", "second"):
         run_cli(0, "restore", tmp_path / "backup", "--at", point, "--dir", tmp_path / name)

@@ -21,7 +21,7 @@ def read_orders(location):
 def test_a_dropped_database_is_selected_by_its_name_and_time(tmp_path):
     backup = tmp_path / "backup"
     with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
-        back_up = "backup", backup, "--from", nodes.addresses, "--all"
+        back_up = "backup", backup, "--cluster", nodes.addresses, "--all"
         old = hosting.catalog.create(["shop"]).databases[-1].id
         write(db := hosting.database("shop"), orders=1)
         before = db.lastTransaction().hex()

@@ -62,7 +62,7 @@ def back_up_without_cut(hosting, location):
     hosting.catalog.create(["a", "b"])
     write(hosting.database("b"), number=1)
     write(tenant := hosting.database("a"), number=1)
-    run("backup", location, "--from", hosting.addresses, "--all")
+    run("backup", location, "--cluster", hosting.addresses, "--all")
     tenant.pack()  # the database can no longer replace a lost segment
     for cut in location.glob("CUT-*"):
         cut.unlink()
@@ -103,7 +103,7 @@ def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp
         shutil.copytree(tmp_path / "nodes", tmp_path / "older")
         nodes.start(1)
         write(hosting.database("a"), lost=True)
-        run("backup", location, "--from", hosting.addresses, "--all")
+        run("backup", location, "--cluster", hosting.addresses, "--all")
         backups = BackupSet(open_store(str(location)))
         before = backups.latest_cut()
         hosting.close()
@@ -112,13 +112,15 @@ def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp
         (tmp_path / "older").rename(tmp_path / "nodes")
         nodes.start(1)
         last = hosting.database("b").lastTransaction()
-        assert "database a: " in run("backup", "adopt", location, "--from", hosting.addresses, "--yes", status=1)
-        output = run("backup", location, "--from", hosting.addresses, "--all", status=1)
+        assert "database a: " in run(
+            "backup", "adopt", location, "--cluster", hosting.addresses, "--yes", status=1
+        )
+        output = run("backup", location, "--cluster", hosting.addresses, "--all", status=1)
         assert backups.latest_cut() == before
         Path(backups.find("a").store.name).rename(tmp_path / "diverged")
         for each in hosting.catalog.list().databases[1].copies:
             run("unsubscribe", each.name, "--addresses", f"{hosting.addresses}/a")
-        run("backup", location, "--from", hosting.addresses, "--all", "--require-existing")
+        run("backup", location, "--cluster", hosting.addresses, "--all", "--require-existing")
     assert [each.point for each in BackupSet(backups.store).resolve(None)] == [Z64, kept, last]
     assert "database a failed" in output
     assert "move its directory" in output

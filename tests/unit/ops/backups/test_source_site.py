@@ -68,7 +68,7 @@ class Sites:
         return force_promote(self.b, new_takeover_id())
 
     def back_up(self, name, status=0, *options):
-        return run_cli(status, "backup", self.location, "--from", self.address(name), *options)
+        return run_cli(status, "backup", self.location, "--cluster", self.address(name), *options)
 
     @property
     def manifest(self):

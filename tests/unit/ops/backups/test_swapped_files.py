@@ -31,7 +31,7 @@ def backups(addresses, tmp_path, key_file):
     with open_database(f"{addresses}/shop", blob_dir=tmp_path / "blobs") as db:
         commit_blob(db)
     open_database(f"{addresses}/blog").close()
-    run_cli(0, "backup", root := tmp_path / "backup", "--from", addresses, "--all")
+    run_cli(0, "backup", root := tmp_path / "backup", "--cluster", addresses, "--all")
     for path in root.rglob("*"):
         os.utime(path, (time.time() - 86_400 + 60 * path.name.startswith("BACKUP"),) * 2)
     return {"1": root} | {read_manifest(path).name: path for path in root.glob("databases/*")}
@@ -52,7 +52,7 @@ def test_a_database_is_not_restored_from_the_backup_of_its_sibling(backups, addr
     with pytest.raises(BackupError, match="is not the backup"):
         list(map(source.read_timelines, source.list_databases()))
     shutil.rmtree(backups["shop"])
-    run_cli(0, "backup", root, "--from", addresses, "--all")
+    run_cli(0, "backup", root, "--cluster", addresses, "--all")
     run_cli(0, "backup", "verify", root)
 
 
@@ -60,7 +60,7 @@ def test_the_cut_of_another_set_does_not_select_an_older_state(addresses, tmp_pa
     with open_database(addresses, blob_dir=tmp_path / "blobs") as db:
         for name in ("older", "newer"):
             commit_blob(db)
-            run_cli(0, "backup", tmp_path / name, "--from", addresses, "--all")
+            run_cli(0, "backup", tmp_path / name, "--cluster", addresses, "--all")
     shutil.copy(max(tmp_path.glob("older/CUT-*")), tmp_path / "newer")
     assert "is not the backup" in run_cli(1, "restore", tmp_path / "newer", "--all", "--dir", tmp_path / "new")
 

@@ -70,11 +70,11 @@ def test_directory_keeps_the_other_databases_and_nothing_of_a_refused_one(hostin
         catalog = Catalog(node.addresses, timeout=SECONDS)
         assert {each.name: each.last_tid for each in catalog.list().databases} == {"1": Z64, "b": last}
         catalog.create("a")
-        run("restore", backup, "--storage", "a", "--at", MAX_CLIENT_TID.hex(), "--to", f"{node.addresses}/a")
+        run("restore", backup, "--storage", "a", "--at", MAX_CLIENT_TID.hex(), "--cluster", f"{node.addresses}/a")
 
 
 @pytest.mark.thorough
 def test_no_directory_is_left_if_the_default_database_is_refused(hosting, tmp_path):
     back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")], "1")
-    assert "--to" in run("restore", tmp_path / "backup", "--all", "--dir", tmp_path / "restored", status=1)
+    assert "--cluster" in run("restore", tmp_path / "backup", "--all", "--dir", tmp_path / "restored", status=1)
     assert not (tmp_path / "restored").exists()

@@ -257,7 +257,7 @@ def test_browsing_a_database_in_use_and_a_backup(db_address: str, tmp_path: Path
     from raftstorage.ops.cli import app
     from typer.testing import CliRunner
 
-    copied = CliRunner().invoke(app, ["backup", str(tmp_path / "copy"), "--from", db_address])
+    copied = CliRunner().invoke(app, ["backup", str(tmp_path / "copy"), "--cluster", db_address])
     assert copied.exit_code == 0, copied.output
     with open_read_only(f"backup:{tmp_path / 'copy'}", 30.0) as storage:
         client = create_app(Source(storage)).test_client()

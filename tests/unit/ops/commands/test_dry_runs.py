@@ -26,9 +26,9 @@ DATABASE_COMMANDS = [
     "undo --addresses embedded:data 0400000000000000",
     "pack embedded:data",
     "revert --addresses embedded:data folder --at 2026-01-01T00:00Z",
-    "blobs offload ./store --from embedded:data",
-    "blobs adopt ./store --from embedded:data",
-    "blobs repair ./store --from embedded:data --backup ./backup",
+    "blobs offload ./store --cluster embedded:data",
+    "blobs adopt ./store --cluster embedded:data",
+    "blobs repair ./store --cluster embedded:data --backup ./backup",
 ]
 
 

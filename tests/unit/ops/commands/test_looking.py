@@ -15,15 +15,15 @@ pytestmark = pytest.mark.integration
 COMMANDS = {
     "shell {db} -c print(root)": 0,
     "shell {db} -c transaction.commit()": 0,
-    "revert folder --database {db} --at 2026-01-01T00:00Z": 1,
-    "revert folder --database {db} --at 2026-01-01T00:00Z --dry-run": 1,
-    "undo --database {db} 0400000000000000": 1,
-    "log --database {db}": 0,
-    "show 0x0 --database {db}": 1,
+    "revert folder --cluster {db} --at 2026-01-01T00:00Z": 1,
+    "revert folder --cluster {db} --at 2026-01-01T00:00Z --dry-run": 1,
+    "undo --cluster {db} 0400000000000000": 1,
+    "log --cluster {db}": 0,
+    "show 0x0 --cluster {db}": 1,
     "verify {db} --references": 0,
     "pack {db} --dry-run": None,
-    "export {directory}/Data.fs --from {db}": 1,
-    "backup {directory}/backup --from {db}": 0,
+    "export {directory}/Data.fs --cluster {db}": 1,
+    "backup {directory}/backup --cluster {db}": 0,
 }
 
 

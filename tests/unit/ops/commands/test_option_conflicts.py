@@ -8,10 +8,10 @@ from tests.support.ledger import run
 @pytest.mark.parametrize(
     ("command", "message"),
     [
-        ("restore ./b --to NODE --dry-run", "require --in-place"),
-        ("restore ./b --to NODE --in-place --all", "cannot be combined with --dir or --all"),
-        ("restore ./b --to NODE --in-place --with blog --storage shop", "cannot be combined with --storage"),
-        ("blobs offload ./store --from NODE --follow --dry-run", "cannot be combined with --follow"),
+        ("restore ./b --cluster NODE --dry-run", "require --in-place"),
+        ("restore ./b --cluster NODE --in-place --all", "cannot be combined with --dir or --all"),
+        ("restore ./b --cluster NODE --in-place --with blog --storage shop", "cannot be combined with --storage"),
+        ("blobs offload ./store --cluster NODE --follow --dry-run", "cannot be combined with --follow"),
         ("pack NODE --days 1 --collect-in shop", "requires --scheduled"),
         ("pack NODE --scheduled", "requires --days or --time"),
         ("pack NODE --scheduled --days 1 --no-collect", "excludes --collect and --no-collect"),

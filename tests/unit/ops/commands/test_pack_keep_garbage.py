@@ -64,7 +64,7 @@ def test_the_mark_lasts_until_a_pack_overrides_it(db_address, tmp_path, event):
     elif event == "revert":
         run("revert", "0x0", "--at", before.hex(), "--addresses", db_address)
     elif event == "restore":
-        run("backup", tmp_path / "backup", "--from", db_address)
+        run("backup", tmp_path / "backup", "--cluster", db_address)
         run("restore", tmp_path / "backup", "--dir", tmp_path / "restored")
         db_address = f"embedded:{tmp_path}/restored"
     assert "unreferenced objects would be kept" in run("pack", db_address, "--dry-run").stdout
@@ -97,10 +97,10 @@ def test_import_names_the_databases_that_are_referred_to(db_address, tmp_path, w
         connection.root()["reference"] = target
     for db in list(databases.values()):
         db.close()
-    result = json.loads(run("import", tmp_path / "main.fs", "--to", db_address, "--json").stdout)
+    result = json.loads(run("import", tmp_path / "main.fs", "--cluster", db_address, "--json").stdout)
     assert result["referenced_databases"] == ["catalog"]
     assert "'catalog'" in result["notes"][-1] and "raftstorage keep-garbage" in result["notes"][-1]
-    assert "keep-garbage" not in run("import", tmp_path / "catalog.fs", "--to", f"{db_address}2").output
+    assert "keep-garbage" not in run("import", tmp_path / "catalog.fs", "--cluster", f"{db_address}2").output
 
 
 @pytest.mark.parametrize("collect", ["--collect", "--no-collect"])

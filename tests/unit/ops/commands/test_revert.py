@@ -32,7 +32,7 @@ def test_a_time_selects_the_state_at_that_time(db, db_address):
     at = format_tid_time(db.storage.lastTransaction())
     with db.transaction() as connection:
         connection.root["page"]["text"], connection.root["order"] = "bad", "paid"
-    run("revert", "page", "--at", at, "--database", db_address)
+    run("revert", "page", "--at", at, "--cluster", db_address)
     with db.transaction() as connection:
         assert (connection.root["page"]["text"], connection.root["order"]) == ("good", "paid")
 
@@ -52,7 +52,7 @@ def test_a_target_that_cannot_be_put_back_changes_nothing(db, db_address):
         ("0x7777777", 1, "is missing"),
         ("0xpage", 2, "invalid object id"),
     ]:
-        assert message in run("revert", path, "--at", at, "--database", db_address, status=status)
+        assert message in run("revert", path, "--at", at, "--cluster", db_address, status=status)
     assert db.storage.cluster.read_point() == before
 
 
@@ -62,7 +62,7 @@ def test_a_path_through_a_missing_class_is_refused(db, db_address, monkeypatch):
     db.run(lambda connection: connection.root["folder"]["page"].update(text="bad"))
     before = db.storage.lastTransaction()
     monkeypatch.delitem(globals(), "Folder")
-    output = run("revert", "folder.page", "--at", at, "--database", db_address, status=1)
+    output = run("revert", "folder.page", "--at", at, "--cluster", db_address, status=1)
     assert "Folder cannot be imported" in output
     assert db.storage.cluster.read_point() == before
 
@@ -71,12 +71,12 @@ def test_a_backup_without_epochs_or_common_revisions_is_refused(db, db_address, 
     with open_database(other_address := f"embedded:{tmp_path}/other") as other:
         write(other, page=Folder(text="foreign"))
         at = other.storage.lastTransaction().hex()
-        run("backup", backup := tmp_path / "backup", "--from", other_address)
+        run("backup", backup := tmp_path / "backup", "--cluster", other_address)
     write(db, page=Folder(text="own"))
     before = db.storage.lastTransaction()
     # Mock a backup of an older release, which has no epochs that show where its transactions were committed.
     monkeypatch.setattr("raftstorage.ops.backups.revert_source.was_committed_separately", lambda *_: False)
-    output = run("revert", "page", "--at", at, "--backup", backup, "--database", db_address, status=1)
+    output = run("revert", "page", "--at", at, "--backup", backup, "--cluster", db_address, status=1)
     assert "backup of another database" in output
     assert db.storage.cluster.read_point() == before
 
@@ -87,7 +87,5 @@ def test_a_revert_that_would_break_a_foreign_key_is_refused(db, db_address):
     with db.transaction() as connection:
         connection.root["pages"].add(Folder()).folder = connection.root["folders"].add(Folder())
     before = db.storage.lastTransaction()
-    assert "refer to it through .folder" in run(
-        "revert", "folders", "--at", at, "--database", db_address, status=1
-    )
+    assert "refer to it through .folder" in run("revert", "folders", "--at", at, "--cluster", db_address, status=1)
     assert db.storage.cluster.read_point() == before

@@ -58,7 +58,7 @@ def test_a_backup_can_be_opened(db_address: str) -> None:
         return done.stdout
 
     run("shell", db_address, "-c", "root['n'] = 7; transaction.commit()")
-    run("backup", "copy", "--from", db_address)
+    run("backup", "copy", "--cluster", db_address)
     for more in ([], ["--read-only"]):
         assert run("shell", "backup:copy", *more, "-c", "print(root.n)") == "7\n"
 

@@ -95,7 +95,7 @@ def assert_refused(sites, secondary, source, primary):
         sites.promote(secondary, source)
     assert refused.value.exit_code == 1
     assert f"{addresses_of(primary)} is the primary site" in str(refused.value)
-    assert f"raftstorage follow {addresses_of(primary)} --to" in str(refused.value)
+    assert f"raftstorage follow {addresses_of(primary)} --cluster" in str(refused.value)
     assert sites.primaries() == [primary]
 
 
@@ -143,7 +143,7 @@ def test_an_interrupted_promotion_of_an_older_release_is_completed_by_its_own_si
     set_site_role(star.first, pb.Stand(stop=pb.Stop(takeover=os.urandom(16), site=addresses_of(star.north))))
     with pytest.raises(CommandError) as refused:
         star.promote(star.south, star.first)
-    assert f"first run `raftstorage promote --database {addresses_of(star.north)}`" in str(refused.value)
+    assert f"first run `raftstorage promote --cluster {addresses_of(star.north)}`" in str(refused.value)
     star.promote(star.north, star.first)
     assert star.primaries() == [star.north]
 

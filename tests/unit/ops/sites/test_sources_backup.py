@@ -192,4 +192,4 @@ def test_a_replica_inherits_a_copy_of_which_the_backup_has_nothing(
     replicator.begin()
     replicator.catch_up(refresh=True)
     assert read_fill_state(secondary).is_filling
-    assert "has not finished" in run("promote", "--database", secondary.location, "--force", status=1)
+    assert "has not finished" in run("promote", "--cluster", secondary.location, "--force", status=1)

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.integration
 @pytest.mark.parametrize("pattern", ["blobs/*/*", "segments/*"])
 def test_a_corrupt_backup_overwrites_nothing(site, tmp_path, pattern):
     site.offload()
-    run("backup", backup := tmp_path / "backup", "--from", site.addresses)
+    run("backup", backup := tmp_path / "backup", "--cluster", site.addresses)
     for path in backup.glob(pattern):
         path.write_bytes(bytes(path.stat().st_size))
     site.objects()[0].write_bytes(b"what is left")

@@ -50,7 +50,7 @@ def expect_overlap(monkeypatch):
 
 
 def test_each_job_fills_the_window(site, tmp_path, blobs, expect_overlap):
-    run("backup", tmp_path / "backup", "--from", site.addresses)
+    run("backup", tmp_path / "backup", "--cluster", site.addresses)
     with expect_overlap("open_writer"):
         assert site.offload()["blobs"] == BLOBS
     with expect_overlap("stream"):
@@ -63,7 +63,7 @@ def test_each_job_fills_the_window(site, tmp_path, blobs, expect_overlap):
         site.blobs("repair", "--backup", tmp_path / "backup")
     assert {path.read_bytes() for path in site.objects()} == set(blobs.values())
     site.write(**dict.fromkeys(blobs, b""))
-    run("backup", tmp_path / "backup", "--from", site.addresses)  # a pack waits for the backup
+    run("backup", tmp_path / "backup", "--cluster", site.addresses)  # a pack waits for the backup
     run("pack", site.addresses, "--days", "0")
     site.offload()
     site.age_sweeps(by_store=7200, by_leader=7200)

@@ -20,7 +20,7 @@ def test_since_exports_only_later_transactions_with_blobs_and_undone_data(tmp_pa
     file, blobs = tmp_path / "only.fs", str(tmp_path / "blobs")
 
     def export(since: bytes) -> int:
-        args = ["export", str(file), "--from", db_address, "--blob-dir", blobs, "--since", since.hex()]
+        args = ["export", str(file), "--cluster", db_address, "--blob-dir", blobs, "--since", since.hex()]
         return run_command(*args, timeout=60).returncode
 
     def change(*values: object) -> list[bytes]:

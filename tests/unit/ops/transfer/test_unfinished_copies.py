@@ -118,8 +118,8 @@ def test_commands_during_an_unfinished_copy(source, sites, tmp_path, way, count)
     assert "being filled" in run("pack", north.addresses, "--days", 0, "--scheduled").output
     assert "has not finished" in run("keep-garbage", north.addresses, status=1).output
     assert "raftstorage end-copy" in run("status", north.addresses, "--strict", status=1).output
-    run("export", tmp_path / "export.fs", "--from", north.addresses, status=int(count == IN_GAP))
-    run("backup", backup, "--from", north.addresses, "--all")
+    run("export", tmp_path / "export.fs", "--cluster", north.addresses, status=int(count == IN_GAP))
+    run("backup", backup, "--cluster", north.addresses, "--all")
     assert BackupSet(open_store(str(backup))).resolve(None)[0].point == complete
     assert follow(primary, secondary) == complete
     for options in (), ("--force",):
@@ -130,8 +130,8 @@ def test_commands_during_an_unfinished_copy(source, sites, tmp_path, way, count)
         admin.set_site_role(primary, pb.Stand(stop=pb.Stop(takeover=new_takeover_id(), site="a:1")))
     assert primary.read_point() == source.tids[count - 1]
 
-    run("import", source.path, "--to", north.addresses)
-    run("backup", backup, "--from", north.addresses, "--all")
+    run("import", source.path, "--cluster", north.addresses)
+    run("backup", backup, "--cluster", north.addresses, "--all")
     assert Archive(open_store(str(backup))).spans() == [(source.tids[1], source.tids[-1], True)]
     assert "may be continued" in run("pack", north.addresses, "--days", 0, "--scheduled").output
     run("promote", south.addresses)
@@ -158,9 +158,9 @@ def test_a_cut_from_before_the_end_of_a_copy_does_not_hide_copied_history(source
     site, backup = sites[0], tmp_path / "backup"
     if count:
         interrupt(source, site.storage(), count)
-    run("backup", backup, "--from", site.addresses, "--all")
-    run("import", source.path, "--to", site.addresses)
-    run("backup", backup, "--from", site.addresses, "--all")
+    run("backup", backup, "--cluster", site.addresses, "--all")
+    run("import", source.path, "--cluster", site.addresses)
+    run("backup", backup, "--cluster", site.addresses, "--all")
     for tid in source.tids[1:]:
         assert BackupSet(open_store(str(backup))).resolve(tid)[0].point == tid
 
@@ -170,7 +170,7 @@ def test_a_backup_and_its_secondary_site_inherit_the_state(source, sites, tmp_pa
     north, south = sites
     interrupt(source, north.storage(), AFTER_GAP)
     backup, secondary = str(tmp_path / "backup"), south.storage().cluster
-    run("backup", backup, "--from", north.addresses)
+    run("backup", backup, "--cluster", north.addresses)
     assert "may be incomplete" in run("backup", "list", backup).output
     with pytest.raises(NoSuchMoment, match="complete only up to"):  # the rest of the copy may precede that time
         Archive(open_store(backup)).resolve_point(datetime.now(UTC) + timedelta(seconds=FUTURE_TOLERANCE_SECONDS))
@@ -183,7 +183,7 @@ def test_a_backup_and_its_secondary_site_inherit_the_state(source, sites, tmp_pa
     assert "has not finished" in run(*force, status=1).output
     if outcome == "finished":
         run("end-copy", north.addresses)
-        run("backup", backup, "--from", north.addresses)
+        run("backup", backup, "--cluster", north.addresses)
     else:
         run("end-copy", south.addresses)
     replicator.catch_up(refresh=True)
@@ -201,7 +201,7 @@ def test_a_failed_in_place_restore_frees_its_uploads(sites, tmp_path, wait_for):
     blobs = archive.segment(archive.manifest.parts[0]).read_all()
     *_, last = (each for each in blobs if getattr(each, "blob", None))
     (backup / blob_name(last.blob.digest)).unlink()
-    assert "missing" in run("restore", backup, "--to", location, "--in-place", "--yes", status=1).output
+    assert "missing" in run("restore", backup, "--cluster", location, "--in-place", "--yes", status=1).output
     wait_for(lambda: site.catalog.list().databases[1].bytes < 10_000, "the uploads to be freed")
 
 
@@ -277,7 +277,7 @@ def test_an_open_gap_counts_before_and_after_an_upgrade(source, tmp_path, monkey
                 nodes.start(1)
                 nodes.wait_for_features()
             assert "has not finished" in run("pack", nodes.addresses, "--days", 0, status=1).output
-            run("backup", tmp_path / "backup", "--from", nodes.addresses)
+            run("backup", tmp_path / "backup", "--cluster", nodes.addresses)
             assert not Archive(open_store(f"{tmp_path}/backup")).spans()
-        run("import", source.path, "--to", nodes.addresses)
+        run("import", source.path, "--cluster", nodes.addresses)
         run("pack", nodes.addresses, "--days", 0)
