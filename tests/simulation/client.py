@@ -185,7 +185,7 @@ class SimClient:
         self.loop = loop or world.new_loop(self.name, lambda status: None)
         self.rng = world.random(f"client {number}")
         self.commit_timeout = self.rng.choice((0.5, 2.0, 8.0))  # seconds
-        self.freeze_chance = 0.05  # of pausing between a vote and its finish
+        self.freeze_chance = 0.05  # of pausing after a vote that has locked objects
         self.invalidations = SimInvalidationQueue(self.loop)
         self.invalidations.sink = self._record_invalidation
         self.replicas = replicas(
@@ -477,16 +477,20 @@ class SimClient:
         does.
         """
         resolving = VOTE_ROUNDS if self.rng.random() < 0.5 else 1
+        # A second conflict is rare in these runs, so even a first vote may ask for a merge lock.
+        has_merged = self.rng.random() < 0.5
         for left in reversed(range(resolving)):
-            vote = retry.vote_call(work.transaction_id, work.body)
+            vote = retry.vote_call(work.transaction_id, work.body, has_merged=has_merged)
             event, voted_at = await self.run_flow(
                 leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS), epoch=self._transaction_epoch
             )
             conflicts = event.vote.conflicts
+            if (has_merged or not conflicts) and self.rng.random() < self.freeze_chance:
+                await asyncio.sleep(self.rng.choice((0.1, 3.0)))  # the lease of the locks lasts one second
             if not conflicts:
                 break
             if not left or not work.resolve(conflicts):
+                if has_merged:
+                    self.abort(work)  # releases the merge lock
                 raise Refused(conflicts[0])
-        if self.rng.random() < self.freeze_chance:
-            await asyncio.sleep(self.rng.choice((0.1, 3.0)))  # the vote's lease lasts one second
         return voted_at

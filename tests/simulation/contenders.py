@@ -174,7 +174,7 @@ class Contender(Teller):
 
 async def _send_vote(client: SimClient, work: Transaction, ticket: int) -> str:
     """Return the address of the leader that holds the vote, or "" if a reservation has turned the vote back."""
-    call = retry.vote_call(work.transaction_id, work.body, ticket)
+    call = retry.vote_call(work.transaction_id, work.body, ticket, has_merged=client.rng.random() < 0.5)
     flow = leader_flow(client.context, call, LEADER_TIMEOUT_SECONDS)
     try:
         event, address = await client.run_flow(flow, epoch=client.invalidations.epoch)
