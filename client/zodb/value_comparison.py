@@ -76,14 +76,18 @@ class Comparer:
         """Return whether a record holds a copy of an object that can change.
 
         By Python's convention, an object cannot change if its hash depends on its value. A record refers to a
-        persistent object or a global, such as `Missing.Value`, instead of copying it.
+        persistent object, a global such as `Missing.Value`, or a singleton such as a time zone, instead of
+        copying it.
         """
         cls: Any = type(part)
         if cls in (dict, list, set):
             return True
         if cls.__hash__ not in (None, object.__hash__) or cls is self._placeholder_class:
             return False
-        return not (cls is NoneType or issubclass(cls, _GLOBAL_TYPES) or isinstance(self._reduce(part), str))
+        if cls is NoneType or issubclass(cls, _GLOBAL_TYPES) or isinstance(reduced := self._reduce(part), str):
+            return False
+        load, arguments, *state = reduced
+        return bool(state) or load(*arguments) is not part  # loading the record has made the same call
 
     def has_reference(self, parts: Parts) -> bool:
         return any(type(part) is self._placeholder_class for _, part in parts.values())

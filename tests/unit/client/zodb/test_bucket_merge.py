@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from contextlib import closing
+from datetime import datetime
 from decimal import Decimal
 from itertools import permutations
+from zoneinfo import ZoneInfo
 
 import pytest
 import raftstorage.client
@@ -176,7 +178,15 @@ SENTINEL = Sentinel()
 
 @pytest.mark.parametrize("first", [int, dict], ids=["ordered", "unordered"])
 @pytest.mark.parametrize(
-    "make", [lambda: "ab".upper(), lambda: tuple(range(2)), lambda: Decimal(1), lambda: SENTINEL, lambda: Sentinel]
+    "make",
+    [
+        lambda: "ab".upper(),
+        lambda: tuple(range(2)),
+        lambda: Decimal(1),
+        lambda: SENTINEL,
+        lambda: Sentinel,
+        lambda: datetime(2020, 1, 1, tzinfo=ZoneInfo("Europe/Paris")),  # all such dates share one time zone
+    ],
 )
 def test_sharing_an_immutable_part_or_a_global_is_no_change(first, make):
     shared = make()
