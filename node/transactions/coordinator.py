@@ -189,6 +189,8 @@ class Coordinator:
             and not txn.tid
         ):
             txn.reply(pb.Event(failure=busy("too many transactions are in progress on the leader; try again")))
+            # The transactions that use the memory may be waiting for this transaction's merge lock.
+            freed += self._drop(merge_lock_id(txn.transaction_id))
         else:
             if txn.parts is not None and not (txn.tid or txn.is_in_place_restore):
                 txn.conflict_check = ConflictCheck(self._engine, txn.parts, self._limits.slice_objects)

@@ -1,11 +1,12 @@
 """A vote that has merged keeps its objects locked while its client merges again."""
 
 import random
+from copy import deepcopy
 
 import pytest
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.transactions import pending
-from raftstorage.node.transactions.pending import PendingTransaction
+from raftstorage.node.transactions.pending import CoordinatorLimits, PendingTransaction
 from raftstorage.node.transactions.reservations import ReservationPolicy
 from raftstorage.proto import LAST_TICKET
 from raftstorage.proto import storage_pb2 as pb
@@ -19,8 +20,8 @@ LEASE = 30
 class Leader(Node):
     """Objects 1 and 2 exist, so a change that is based on no revision conflicts."""
 
-    def __init__(self, in_parts=False):
-        super().__init__(reservation_policy=ReservationPolicy(10.0))
+    def __init__(self, in_parts=False, limits=None):
+        super().__init__(limits, reservation_policy=ReservationPolicy(10.0))
         self.in_parts = in_parts
         self.commit(b"0" * 16, change(1, 2))
         self.apply()
@@ -106,6 +107,17 @@ def test_a_merge_lock_ends(leader, ending):
     assert state(rival) == expected
     leader.coordinator.abort(A, NOW), leader.coordinator.abort(B, NOW)
     assert leader.coordinator.is_idle
+
+
+def test_a_merge_lock_ends_if_its_waiters_leave_no_memory_for_the_next_vote():
+    leader = Leader(limits=CoordinatorLimits(max_pending_bytes=100_000))
+    large = leader.current(1)
+    large.records[0].data = bytes(20_000)
+    leader.ask(A, change(1))
+    rivals = [leader.vote(bytes([number]) * 16, deepcopy(large)) for number in range(5)]
+    assert [state(rivals[0]), state(rivals[-1])] == ["waiting", "BUSY"]
+    assert state(leader.ask(A, large)) == "BUSY"
+    assert state(rivals[0]) == "accepted"
 
 
 def test_further_conflicts_do_not_renew_a_merge_lock(leader):
