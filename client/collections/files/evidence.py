@@ -72,12 +72,10 @@ class Evidence:
     def check(self, name: str, value: Any, held: Any = None, *, is_constructed: bool = False) -> None:
         """Check a value that is about to replace `held`, which the constructor returned or the member stores."""
         cls = self._cls
-        if name in self._typed or isinstance(getattr(cls, name, None), property):
+        if name in self._typed or _is_declared_fully(cls, name, value is None):
             return
         if value is not None:
             is_doubtful = name not in self._references and self._compare_types(name, value, held, is_constructed)
-        elif is_annotated(cls, name) and split_optional(annotated_types(cls).get(name))[1]:
-            return
         elif is_constructed and held is not None:
             raise ValueError(
                 f"cannot store None in {name!r}: {cls.__name__}() replaces None with another value. Fill in the "
@@ -129,6 +127,14 @@ class Evidence:
         )
 
 
+@lru_cache(1000)
+def _is_declared_fully(cls: type, name: str, is_none: bool) -> bool:
+    """Return whether the class itself settles the type of None, or of any other value, in an attribute."""
+    hint, is_optional = split_optional(annotated_types(cls).get(name))
+    is_declared = is_annotated(cls, name) and (is_optional if is_none else not _has_untyped_items(hint))
+    return is_declared or isinstance(getattr(cls, name, None), property)
+
+
 def _collect_types(values: Iterable[Any]) -> Types:
     """Return the types other than None that occur in some values and in their items, by position."""
     found: Types = {}
@@ -144,12 +150,13 @@ def _collect_types(values: Iterable[Any]) -> Types:
     return found
 
 
+@lru_cache(1000)
 def _is_container(cls: Any) -> bool:
-    return isinstance(cls, type) and issubclass(cls, Collection) and not issubclass(cls, _SCALAR_ITERABLES)
+    return issubclass(cls, Collection) and not issubclass(cls, _SCALAR_ITERABLES)
 
 
 def _has_untyped_items(hint: Any) -> bool:
     """Return whether a type is a container such as `list` or `dict[str, Any]`, at any depth."""
     if items := [split_optional(each)[0] for each in get_args(hint)]:
         return any(each in (Any, object) or _has_untyped_items(each) for each in items)
-    return _is_container(get_origin(hint) or hint)
+    return isinstance(cls := get_origin(hint) or hint, type) and _is_container(cls)

@@ -17,6 +17,7 @@ from raftstorage.client.objects.records.field_defaults import default_factories
 from raftstorage.client.objects.records.index_state import entries_of
 
 from ..attributes import is_slot
+from ..declared import SCALAR_TYPES
 from .containers import copy_with_contents
 from .evidence import Evidence
 from .schema import constructor_parameters, is_annotated, required_attributes
@@ -105,7 +106,9 @@ def _copy_containers(value: Any) -> Any:
 
 def _list_embedded_fields(values: Iterable[Any], *owners: int) -> Iterator[tuple[Any, str, Any]]:
     """Yield each new dataclass instance in `values`, at any depth, with a field's name and a copy of its value."""
-    for value in (each for each in values if type(each) is not str and getattr(each, "_p_oid", None) is None):
+    for value in values:
+        if type(value) in SCALAR_TYPES or getattr(value, "_p_oid", None) is not None:
+            continue
         if dataclasses.is_dataclass(value) and id(value) not in owners:
             fields = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
             yield from ((value, name, _copy_containers(each)) for name, each in fields.items())
