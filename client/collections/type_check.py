@@ -22,10 +22,23 @@ from uuid import UUID
 from persistent import Persistent
 from raftstorage.client.objects.records.field_defaults import default_factories
 
-from .declared import EACH, SORTED, TEXTS, UNIQUE, default_of
+from .declared import EACH, REQUIRED, SORTED, TEXTS, default_of
 from .index_set import IndexSet
 from .introspection import read_annotations
-from .sort_keys import BYTES, DATETIME, DURATION, ENUM, IDENTIFIER, NUMBER, OBJECT, TEXT, TIME, TUPLE
+from .sort_keys import (
+    BYTES,
+    COMPOSITE,
+    DATETIME,
+    DURATION,
+    ENUM,
+    IDENTIFIER,
+    NONE,
+    NUMBER,
+    OBJECT,
+    TEXT,
+    TIME,
+    TUPLE,
+)
 
 #: The kind of key for each type, in the order in which `sort_key` tests the types.
 _KINDS: dict[type, int] = {
@@ -91,7 +104,7 @@ def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True)
     """Return the indexed attributes that members may lack, and whose class default is not the index's default.
 
     The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
-    proves that no member lacks it, and a field with a factory is included only if its own index has None.
+    proves that no member lacks it, and a field with a factory is included only if an index may lack its value.
     """
     found, classes, stored = {}, [cls] if cls else [], index_set.collection._stored_defaults
     for each in classes:  # the list grows
@@ -99,7 +112,7 @@ def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True)
         for label, index in index_set.indexes.items():
             for name, old in zip(index.attributes, index.defaults, strict=True):
                 if name in default_factories(each) and name not in stored and not hasattr(each, name):
-                    if not are_missed or (name == label and _has_default_entry(index_set, name)):
+                    if not are_missed or _may_lack_field(index_set, label, name, each):
                         found[name] = name
                     continue
                 if not hasattr(each, name) or name in stored or (default := default_of(each, name)) == old:
@@ -114,10 +127,29 @@ def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True)
     return found
 
 
-def _has_default_entry(index_set: IndexSet, name: str) -> bool:
-    """Return whether an index has an entry with the key of the members that lack its attribute."""
-    if (index := index_set.indexes[name]).kind not in (SORTED, UNIQUE):
+def _may_lack_field(index_set: IndexSet, label: str, name: str, cls: Any) -> bool:
+    """Return whether an index may have recorded None for a field that members get from its factory."""
+    index = index_set.indexes[label]
+    if index.kind in (EACH, TEXTS):  # Such an index has no entry for None, or for an empty value.
+        return not _has_empty_default(cls, name)
+    if index.kind != REQUIRED and name != index.attributes[0]:  # Only reading the whole index could show None.
+        message = "the index %s on %s misses any member that was stored without %s: call rebuild() once"
+        _warn_once(message, label, index_set.member_class, name)
+    return index.kind != REQUIRED and name == index.attributes[0] and _has_default_entry(index_set, label)
+
+
+@lru_cache(1000)
+def _has_empty_default(cls: Any, name: str) -> bool:
+    try:
+        return not default_factories(cls)[name]()
+    except Exception:  # the factory may need a context, such as a request
         return False
+
+
+def _has_default_entry(index_set: IndexSet, name: str) -> bool:
+    """Return whether an index has an entry with the key of the members that lack its first attribute."""
+    if len((index := index_set.indexes[name]).attributes) > 1:
+        return bool(index_set.trees[name].keys((COMPOSITE, (NONE,)), (COMPOSITE, ((*NONE, math.inf),))))
     lacking = index.indexed_value({})
     return bool(index_set.trees[name].keys(lacking, (*lacking, math.inf)))
 
