@@ -31,14 +31,14 @@ def store_or_defer_defaults(state: Any, objects: list[Any], *, is_last: bool) ->
 
 
 def store_deferred_defaults(run: Callable[..., Any], only: MissingAttributeError | None = None) -> bool:
-    """Store the defaults that finished steps have deferred, or only the field of an error.
+    """Store the defaults that steps have deferred, or only the field of an error.
 
     `run` runs one transaction. Returns whether any object has changed.
     """
 
     def list_steps(connection: Connection) -> list[int]:
-        states = connection.root().get(ROOT_KEY, {})
-        return [number for number, state in states.items() if state["done"] and "deferred" in state]
+        states = connection.root().get(ROOT_KEY, {}).items()  # A step's own rebuild may need its defaults.
+        return [number for number, each in states if "deferred" in each and (each["done"] or "rebuild" in each)]
 
     def store_batch(step: int, after: bytes, connection: Connection) -> tuple[bytes | None, bool]:
         state = get_state(connection, step)

@@ -36,7 +36,7 @@ from transaction.interfaces import TransientError
 
 from ..objects import Connection, Database
 from ..objects.change_feed import ChangesLost
-from ..objects.records.field_defaults import MissingAttributeError
+from ..objects.records.field_defaults import MissingAttributeError, withhold_defaults
 from ..zodb import Broken, POSException
 from .defaults import store_deferred_defaults, store_or_defer_defaults
 from .scan import ClassFilter, iter_records, make_name_filter
@@ -192,12 +192,15 @@ class _TransactionRunner:
     def __init__(self, db: Database, *, clear_cache: bool) -> None:
         self.db = db
         self._clear_cache = clear_cache
+        #: The classes and names of the missing fields that the current step has read, and so must be given.
+        self.supplied: set[tuple[Any, Any]] = set()
 
     def run(self, function: Callable[[Connection], Result], note: str, tries: int | None = None) -> Result:
         def run(connection: Connection) -> Result:
             if self._clear_cache:
                 connection.cache.minimize()
-            return function(connection)
+            with withhold_defaults(connection, self.supplied):
+                return function(connection)
 
         while True:
             try:
@@ -232,11 +235,12 @@ class _DryRunTransactionRunner(_TransactionRunner):
     def run(self, function: Callable[[Connection], Result], note: str, tries: int | None = None) -> Result:
         savepoint = self._connection.savepoint()
         try:
-            result = function(self._connection)
-        except StepFailed:  # the step may be tried again
+            with withhold_defaults(self._connection, self.supplied):
+                result = function(self._connection)
+                self._connection.flush()
+        except (StepFailed, MissingAttributeError):  # the step may be tried again
             savepoint.rollback()
             raise
-        self._connection.flush()
         self._connection.cache.minimize()
         return result
 
@@ -270,17 +274,25 @@ class _StepRunner:
         while True:
             try:
                 state = self._run_once() if is_once else self._run_for_each()
+                self._transactions.supplied.clear()
                 self._progress(state)
                 return state
             except (CannotBeStored, UntrackedChange) as error:
                 raise StepFailed(f"{self._step}: {error}", self._step.number, None) from error
-            except StepFailed as error:  # the step may read a default that an earlier step has deferred
-                cause, run = error.__cause__, self._transactions.run
-                if not (isinstance(cause, MissingAttributeError) and store_deferred_defaults(run, cause)):
+            except (StepFailed, MissingAttributeError) as error:
+                if not self._supply_field(error.__cause__ if isinstance(error, StepFailed) else error):
                     raise
             except _StepTakenOver:
                 self._wait_for_other_runner(timeout)
                 timeout *= 2  # the other process may only be slow
+
+    def _supply_field(self, error: BaseException | None) -> bool:
+        """Supply a deferred or withheld default that the step has read. Returns whether to try the step again."""
+        if not isinstance(error, MissingAttributeError) or (error.obj, error.name) in self._transactions.supplied:
+            return False
+        if not store_deferred_defaults(self._transactions.run, error):
+            self._transactions.supplied.add((error.obj, error.name))
+        return True
 
     def _wait_for_other_runner(self, seconds: float) -> None:
         """Wait until the step is done, or until its state has not changed for `seconds`."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import MISSING, fields, is_dataclass
 from enum import EnumType
 from functools import lru_cache
@@ -36,6 +37,10 @@ _CONTAINER_PACKAGES = ("BTrees", "builtins", "collections", "persistent")
 _IS_PURE_PYTHON = hasattr(Persistent, "_Persistent__jar")
 #: The jars of unstored defaults, by the owner's identity and the field's name. A jar keeps its owner alive.
 _jars: WeakValueDictionary[tuple[int, str], DefaultJar] = WeakValueDictionary()
+#: The classes and names of the missing fields whose factories might vary, although nothing shows that they do.
+_doubted: set[tuple[type, str]] = set()
+#: The connection of a running migration step, and the doubted fields that the step is given.
+_step: ContextVar[tuple[Any, Set[tuple[Any, Any]]] | None] = ContextVar("step", default=None)
 
 
 class MissingAttributeError(AttributeError):
@@ -51,7 +56,7 @@ def add_missing_defaults(obj: Persistent, state: Any) -> Any:
     factories = default_factories(cls)
     if not factories or type(state) is not dict or factories.keys() <= state.keys():
         return state
-    missing = [name for name in factories if name not in state and _find_refusal(cls, name) is None]
+    missing = [name for name in factories if name not in state and _find_refusal(cls, name, obj) is None]
     return {name: _get_default(obj, name, factories[name]) for name in missing} | state
 
 
@@ -87,6 +92,25 @@ def store_refused_fields(obj: Any, only: MissingAttributeError | None = None) ->
     return len(names)
 
 
+@contextmanager
+def withhold_defaults(connection: Any, supplied: Set[tuple[Any, Any]]) -> Iterator[None]:
+    """Refuse the doubted fields, except `supplied`, so that a migration step can see which objects lack them.
+
+    The connection's cache is cleared before and afterwards, because other transactions get those fields.
+    """
+    if _doubted:
+        connection.cache.minimize()
+    token = _step.set((connection, supplied))
+    try:
+        yield
+        if _doubted and connection.has_changes:
+            connection.changes().flush()
+    finally:
+        _step.reset(token)
+        if _doubted:
+            connection.cache.minimize()
+
+
 def release_defaults(obj: Any) -> None:
     """Unlink an object that is being stored from its defaults. Those that it still has are stored with it."""
     cls: type = type(obj)
@@ -102,24 +126,34 @@ def default_factories(cls: type) -> dict[str, Callable[[], Any]]:
     return {field.name: field.default_factory for field in found if field.default_factory is not MISSING}
 
 
+def _find_refusal(cls: type, name: str, obj: Any = None) -> _Refusal | None:
+    """Decide whether objects that lack a field get its factory's value. If not, reading the field will raise."""
+    refusal, step = _examine_factory(cls, name), _step.get()
+    is_withheld = step is not None and (cls, name) not in step[1] and (obj is None or obj._p_jar is step[0])
+    return refusal if is_withheld or (cls, name) not in _doubted else None
+
+
 @lru_cache(1024)
-def _find_refusal(cls: type, name: str) -> _Refusal | None:
-    """Decide whether objects that lack a field get its factory's value. If not, reading the field will raise.
+def _examine_factory(cls: type, name: str) -> _Refusal | None:
+    """Return the descriptor for a field whose factory varies or might vary, and add the descriptor to the class.
 
     Nothing can prove that a function is constant, so only evidence leads to a refusal, and doubt to a warning.
     """
     make = default_factories(cls)[name]
-    if (reason := _find_objection(make)) is not None:
-        refusal = _Refusal(cls, name, reason)
-        if not hasattr(cls, name):
-            setattr(cls, name, refusal)
-        return refusal
-    origin = get_origin(make) or make
-    is_standard = isinstance(origin, type) and origin.__module__.partition(".")[0] in _CONTAINER_PACKAGES
-    if not is_standard and not name.startswith("_v_"):
+    if (reason := _find_objection(make)) is None:
+        origin = get_origin(make) or make
+        is_standard = isinstance(origin, type) and origin.__module__.partition(".")[0] in _CONTAINER_PACKAGES
+        if is_standard or name.startswith("_v_"):
+            return None
         message = "objects stored without %s.%s call its default_factory at each load. If its result can vary, %s"
         log.warning(message, cls.__name__, name, _describe_step(cls))
-    return None
+        if hasattr(cls, name) or hasattr(cls, "__getattr__"):  # either would answer for a withheld field
+            return None
+        _doubted.add((cls, name))
+    refusal = _Refusal(cls, name, reason or "might give it another value at each load")
+    if not hasattr(cls, name):
+        setattr(cls, name, refusal)
+    return refusal
 
 
 def _find_objection(make: Any) -> str | None:

@@ -31,8 +31,9 @@ from persistent import Persistent
 from persistent.list import PersistentList
 from raftstorage.client import Blob, ConflictError
 from raftstorage.client import open as open_database
-from raftstorage.client.collections import Collection, dump_jsonl, load_jsonl
+from raftstorage.client.collections import Collection, dump_jsonl, each, load_jsonl, nocase, type_check
 from raftstorage.client.migrations import StepFailed, Steps, defaults, migrate
+from raftstorage.client.objects.records.field_defaults import FACTORY_SAMPLES
 
 from tests.unit.client.collections import invoices
 from tests.unit.client.collections.invoices import Status
@@ -340,18 +341,46 @@ def test_every_read_path_gets_the_same_value_or_error(upgrade, path, varies):
         connection.abort()
 
 
-@pytest.mark.parametrize("kind", ["indexes", "unique"])
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        {"indexes": ["value"]}, {"unique": ["value"]}, {"indexes": [nocase("value")]}, {"text": ["value"]},
+        {"indexes": [each("value")]}, {"indexes": [("value", "name")]}, {"unique": [("value", "name")]},
+        {"indexes": [("name", "value")]},
+    ],
+    ids=str,
+)  # fmt: skip
 @pytest.mark.parametrize("varies", [False, True])
-def test_an_index_that_predates_a_field_is_not_trusted(monkeypatch, kind, varies):
+def test_an_index_that_predates_a_field_is_not_trusted(monkeypatch, caplog, declaration, varies):
+    def count_matches(connection):
+        garages = connection.root.garages
+        return (garages.search("a") if "text" in declaration else garages.find(name="g", value="a")).count()
+
+    type_check._warn_once.cache_clear()
     monkeypatch.setitem(globals(), "Garage", old := type("Garage", (Persistent,), {}))
+    with open_database("memory:") as db:
+        with db.transaction() as connection:
+            connection.root.garages = Collection(old, **declaration)
+            connection.root.garages.add(old()).name = "g"
+        value = ("a",) if declaration == {"indexes": [each("value")]} else "a"
+        define(monkeypatch, value=uuid4 if varies else lambda: value)
+        with db.at(db.storage.lastTransaction()) as new:
+            if declaration == {"indexes": [("name", "value")]}:  # no lookup can find None in a later attribute
+                count_matches(new)
+            else:
+                with pytest.raises(AttributeError, match="stored without") if varies else nullcontext():
+                    assert count_matches(new) == 1
+        assert "call rebuild()" in caplog.text
+
+
+@pytest.mark.parametrize("factory", [list, lambda: PersistentList()])
+def test_an_index_of_items_needs_no_rebuild_for_an_empty_default(monkeypatch, caplog, factory):
     with open_database("memory:") as db, db.transaction() as connection:
-        connection.root.garages = Collection(old, **{kind: ["value"]})
-        connection.root.garages.add(old())
-        connection.transaction_manager.commit()
-        define(monkeypatch, value=uuid4 if varies else lambda: "a")
-        outcome = pytest.raises(AttributeError, match="stored without") if varies else nullcontext()
-        with db.at(db.storage.lastTransaction()) as new, outcome:
-            assert new.root.garages.find(value="a").count() == 1
+        garages = connection.root.garages = Collection(define(monkeypatch, value=factory), indexes=[each("value")])
+        connection.add(garages)
+        del garages._stored_defaults  # as earlier releases stored it
+        assert "by its index" in garages.find(value="a").explain()
+    assert not caplog.messages
 
 
 def test_a_refused_field_prevents_no_other_work(upgrade):
@@ -400,30 +429,71 @@ def mark_all(connection):
         mark(garage)
 
 
+def mark_and_index(connection):
+    mark_all(connection)
+    index(connection)
+
+
+def collect(connection):
+    others = Collection(Garage, indexes=["token"])
+    others.update(connection.root.garages)
+    connection.root.others = others
+
+
+def fill_all(connection):
+    for garage in connection.root.garages:
+        garage.day = getattr(garage, "day", None) or date(2001, 1, 1)
+
+
+@pytest.mark.parametrize("varies", [False, True])
 @pytest.mark.parametrize("mode", ["together", "one by one", "after a dry run"])
 @pytest.mark.parametrize(
     "functions",
     [
         (mark,), (mark_all,), (convert,), (mark, ignore), (convert, fill), (mark, fill), (mark_all, fill, ignore),
-        (mark, read, fill), (mark, index, fill), (convert, ignore, fill),
+        (mark, read, fill), (mark, index, fill), (convert, ignore, fill), (mark_and_index, fill),
+        (mark, collect, fill), (convert, fill_all),
     ],
     ids=lambda functions: " ".join(each.__name__ for each in functions),
 )  # fmt: skip
-def test_a_step_stores_no_default_that_a_later_step_might_fill(upgrade, monkeypatch, functions, mode):
+def test_a_step_stores_no_default_that_a_later_step_might_fill(upgrade, monkeypatch, functions, mode, varies):
     monkeypatch.setattr(defaults, "BATCH_SIZE", 2)
-    db, steps = upgrade(5, token=uuid4, day=date.today), Steps()
+    db, steps = upgrade(5, token=uuid4, day=date.today if varies else lambda: date.max), Steps()
+    db.run(lambda connection: [garage.name for garage in connection.root.garages])  # fills the cache
     for number, function in enumerate(functions):
-        (steps.once(number) if function in (index, mark_all) else steps.each(number, Garage))(function)
+        is_once = function in (index, mark_all, mark_and_index, collect, fill_all)
+        (steps.once(number) if is_once else steps.each(number, Garage))(function)
     if mode == "after a dry run":
         migrate(db, steps, dry_run=True)
     for to in range(len(functions)) if mode == "one by one" else [None]:
         migrate(db, steps, to=to)
+        assert varies or db.run(lambda connection: all(garage.day for garage in connection.root.garages))
     with db.at(db.storage.lastTransaction()) as connection:
         garages = list(connection.root.garages)
         assert len({garage.token for garage in garages}) == 5
-        assert [garage.day.year == 2001 for garage in garages] == [fill in functions] * 5
+        assert [garage.day.year == 2001 for garage in garages] == [
+            functions[-1] is fill_all or fill in functions
+        ] * 5
         assert read not in functions or all(garage.label == str(garage.token) for garage in garages)
         assert not any("deferred" in state for state in connection.root["raftstorage.migrations"].values())
+
+
+@pytest.mark.parametrize("function", [ignore, mark, read, index, collect])
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_doubted_default_is_withheld_only_from_steps_that_do_not_need_it(upgrade, function, dry_run):
+    numbers = count()  # The factory starts to vary only after it has been sampled.
+    db, steps = upgrade(token=lambda: max(next(numbers), 2 * FACTORY_SAMPLES)), Steps()
+    db.run(lambda connection: connection.root.garages["g0"].token)
+    for _ in range(2 * FACTORY_SAMPLES):
+        next(numbers)
+    (steps.once(1) if function in (index, collect) else steps.each(1, Garage))(function)
+    steps.each(2, Garage)(lambda garage: garage.name)
+    migrate(db, steps, dry_run=dry_run)
+    with db.transaction() as connection:
+        tokens = [garage.token for garage in connection.root.garages]
+        connection.cache.minimize()
+        is_stored = tokens == [garage.token for garage in connection.root.garages]
+        assert is_stored == (function is not ignore and not dry_run)
 
 
 def test_a_step_that_reads_a_field_that_no_step_stores_fails(upgrade):
