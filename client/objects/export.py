@@ -12,7 +12,6 @@ import logging
 import os
 import shutil
 import tempfile
-from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -27,7 +26,7 @@ from .error_context import format_error
 from .indexes.update import IndexingConnection
 from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
 from .records.conflict_resolution import PersistentReference, dump_record
-from .records.graph import PREFETCH_BATCH_SIZE
+from .records.graph import traverse
 from .records.index_state import attributes_in, pop_index_state
 from .records.kinds import is_blob, is_collection_record
 from .records.serialize import Unpickler
@@ -49,28 +48,25 @@ def export(connection: ObjectWriter, start: Persistent, file: File) -> set[bytes
     connection.flush()  # include uncommitted changes, and assign oids to new objects
     if start._p_jar is not connection:
         raise ValueError("cannot export an object that does not belong to this connection: add it first")
-    seen, level = {start._p_oid}, deque([start._p_oid])
     written: set[bytes] = set()
+
+    def write(out: IO[bytes], oid: bytes) -> list[bytes]:
+        try:
+            record, serial = connection.load(oid)
+        except KeyError:
+            log.warning("skipping object 0x%s in the export: it is referenced but does not exist", oid.hex())
+            return []
+        written.add(oid)
+        out.write(oid + len(record).to_bytes(8) + record)
+        if is_blob(record, connection.db().classes):
+            with Path(connection.blob_path(oid, serial)).open("rb") as data:
+                out.write(BLOB + os.fstat(data.fileno()).st_size.to_bytes(8))
+                shutil.copyfileobj(data, out)
+        return references(record)
+
     with _open_file(file, "wb") as out:
         out.write(BEGIN)
-        while level:
-            if len(written) % PREFETCH_BATCH_SIZE == 0:
-                connection.prefetch(list(level)[:PREFETCH_BATCH_SIZE])
-            oid = level.popleft()
-            try:
-                record, serial = connection.load(oid)
-            except KeyError:
-                log.warning("skipping object 0x%s in the export: it is referenced but does not exist", oid.hex())
-                continue
-            written.add(oid)
-            out.write(oid + len(record).to_bytes(8) + record)
-            if is_blob(record, connection.db().classes):
-                with Path(connection.blob_path(oid, serial)).open("rb") as data:
-                    out.write(BLOB + os.fstat(data.fileno()).st_size.to_bytes(8))
-                    shutil.copyfileobj(data, out)
-            new = dict.fromkeys(each for each in references(record) if each not in seen)
-            seen.update(new)
-            level.extend(new)
+        traverse([start._p_oid], partial(write, out), connection)
         out.write(END)
     return written
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import decimal
 import math
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
@@ -93,7 +92,7 @@ class Total:
         if is_loaded := len(entries[0]) > 3:
             self._types.update(map(type, map(itemgetter(3), entries)))
         if entries[0][0] == entries[-1][0] and entries[0][0] in (NUMBER, DURATION):
-            self._terms += _combine_keys(entries)
+            self._terms += map(itemgetter(1), entries)
         elif is_loaded and all(issubclass(each, Integral | float | Decimal | timedelta) for each in self._types):
             self._terms += map(itemgetter(3), entries)
         else:
@@ -132,14 +131,6 @@ class Total:
             f"cannot add up {self._name}: it holds {types} values. The values must be all numbers or all "
             "timedeltas, and must not mix float and Decimal"
         )
-
-
-def _combine_keys(entries: list[Entry]) -> Iterable[Any]:
-    """Return the sum of the keys as one term if it is exact, which saves copying them, and otherwise the keys."""
-    with suppress(TypeError, decimal.Inexact), decimal.localcontext(_EXACT):
-        if not isinstance(total := sum(map(itemgetter(1), entries)), float):
-            return [total]
-    return map(itemgetter(1), entries)
 
 
 def _shorten_floats(terms: list[Any]) -> list[Any]:

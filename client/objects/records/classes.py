@@ -44,12 +44,11 @@ class ClassResolver:
             raise TypeError(f"allowed must be a list of names, not the string {allowed!r}")
         self._rename = renamed if callable(renamed) or renamed is None else _make_renamer(renamed)
         self._allowed = None if allowed is None else frozenset((*allowed, *ALWAYS_ALLOWED))
-        self._is_plain_lookup = renamed is None and allowed is None
         self._broken: dict[tuple[str, str], type] = {}
 
     def find(self, module: str, name: str) -> Any:
         """Return the named class or function, or a subclass of Broken if it is missing or not allowed."""
-        if self._is_plain_lookup:
+        if self._rename is None and self._allowed is None:
             try:
                 return getattr(sys.modules[module], name)
             except (AttributeError, KeyError):
@@ -80,15 +79,9 @@ class ClassResolver:
 
     def add_renames(self, names: Mapping[str, str]) -> Callable[[], None]:
         """Apply additional renames, and return a function that removes them again."""
-        before = earlier, _ = self._rename, self._is_plain_lookup
-        later = _make_renamer(names)
-
-        def restore() -> None:
-            self._rename, self._is_plain_lookup = before
-
+        earlier, later = self._rename, _make_renamer(names)
         self._rename = later if earlier is None else lambda module, name: later(*earlier(module, name))
-        self._is_plain_lookup = False
-        return restore
+        return lambda: setattr(self, "_rename", earlier)
 
     def instantiate(self, meta: Any) -> Any:
         """Create an object without state from the first pickle of a record.

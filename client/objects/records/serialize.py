@@ -202,7 +202,6 @@ class RecordReader:
         self._connection = connection
         self._cache = cache
         self._classes = classes
-        self._last_class: Any = Persistent  # the class of the last reference for which a ghost was created
         # Equivalent to `Unpickler`, but instantiated in a third of the time because the hooks are class
         # attributes.
         methods = {
@@ -246,10 +245,6 @@ class RecordReader:
         found = self._cache.get(oid)
         if found is not None:
             return found
-        if cls is self._last_class:  # fast path: the references in a BTree node or list usually share one class
-            found = cls.__new__(cls)
-            self._cache.new_ghost(oid, found)
-            return found
         if cls is None:
             return self._connection.get(oid)
         if type(cls) is tuple:
@@ -259,10 +254,7 @@ class RecordReader:
             found = cls.__new__(cls)
         except TypeError:  # The class now requires arguments, which the object's record may contain.
             return self._connection.get(oid)
-        kept = self.add_to_cache(oid, found)
-        if kept is found:
-            self._last_class = cls
-        return kept
+        return self.add_to_cache(oid, found)
 
     def add_to_cache(self, oid: bytes, ghost: Any) -> Any:
         """Add a new ghost to the cache, and return the cached object.
