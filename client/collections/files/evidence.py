@@ -150,13 +150,12 @@ def _collect_types(values: Iterable[Any]) -> Types:
     return found
 
 
-@lru_cache(1000)
 def _is_container(cls: Any) -> bool:
-    return issubclass(cls, Collection) and not issubclass(cls, _SCALAR_ITERABLES)
+    return isinstance(cls, type) and issubclass(cls, Collection) and not issubclass(cls, _SCALAR_ITERABLES)
 
 
 def _has_untyped_items(hint: Any) -> bool:
     """Return whether a type is a container such as `list` or `dict[str, Any]`, at any depth."""
     if items := [split_optional(each)[0] for each in get_args(hint)]:
         return any(each in (Any, object) or _has_untyped_items(each) for each in items)
-    return isinstance(cls := get_origin(hint) or hint, type) and _is_container(cls)
+    return _is_container(get_origin(hint) or hint)
