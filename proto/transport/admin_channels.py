@@ -5,6 +5,8 @@ the next connection to the same address may reach another node.
 
 A path counts only if the node at its end is the member that was reported. In the caller's network, a member's
 address may lead to another cluster, which may even have the same id.
+
+Where grpcio could deadlock, the channel uses the transport of sessions instead; see `can_use_grpcio`.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 import socket
+import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -25,11 +28,11 @@ from raftstorage.proto.addresses import UNIX_PREFIX
 
 from . import dialing
 from .calls import configure_socket
-from .channels import Limits, dial_route, explain_closed_connection, find_candidates, open_channel, open_relay
-from .client_calls import ClosedEarly, choose_error
+from .channels import Limits, dial_route, explain_failed_handshake, find_candidates, open_channel, open_relay
+from .client_calls import Channel, ClosedEarly, choose_error, is_tls_rejection
 from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
 from .errors import ConnectFailed, NotSent, WrongHostName, WrongNode, rpc_error
-from .grpcio_channels import GrpcioChannel, open_grpcio_channel
+from .grpcio_channels import GrpcioChannel, can_use_grpcio, open_grpcio_channel
 from .relay import Route
 from .tls import Access, TlsError
 
@@ -78,7 +81,7 @@ class AdminChannel:
     The calls of `stub` are coroutines, and raise grpc.aio.AioRpcError.
     """
 
-    def __init__(self, path: str | Route, channel: GrpcioChannel) -> None:
+    def __init__(self, path: str | Route, channel: GrpcioChannel | Channel) -> None:
         self.address = _address_of(path)
         self.is_relayed = isinstance(path, Route)
         self.stub: Any = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
@@ -178,7 +181,7 @@ async def open_admin_channel(
         path, member = attempt.way, targets[_address_of(attempt.way)]
         try:
             handshake = await _start_handshake(path, access, limits, attempt.resources)
-            return await _identify(handshake, path, member, access, max(step_seconds, call_seconds))
+            return await _identify(handshake, path, member, max(step_seconds, call_seconds))
         except ConnectFailed as error:
             if not is_retried and (member is None or isinstance(path, Route)):
                 repeatable.append(error)
@@ -202,18 +205,23 @@ async def open_admin_channel(
 class _Handshake(NamedTuple):
     """A channel on which a server has sent its first bytes, and the Identify call that made grpcio connect."""
 
-    channel: GrpcioChannel
-    identify: asyncio.Task[Any]
+    channel: GrpcioChannel | Channel
+    identify: asyncio.Task[Any] | None = None
 
 
 async def _start_handshake(
     path: str | Route, access: Access | None, limits: Limits, resources: AsyncExitStack
 ) -> _Handshake:
     """Return the first connection on `path` on which a server responds, and register it with `resources`."""
+    if not can_use_grpcio():
+        opening = open_channel(path, access, dns_timeout=limits.dns_seconds, step_seconds=limits.step_seconds)
+        return _Handshake(await resources.enter_async_context(opening))
     address = _address_of(path)
 
     async def wait_for_server(attempt: Attempt[Any, _Handshake], sock: socket.socket) -> _Handshake:
         authority = "localhost" if address.startswith(UNIX_PREFIX) else address
+        if access is not None:
+            attempt.start_step(limits.step_seconds)
         channel = await attempt.resources.enter_async_context(open_grpcio_channel(sock, authority, access))
         attempt.start_step(limits.step_seconds)
         identify = asyncio.create_task(AdminChannel(path, channel).stub.Identify(admin_pb2.IdentifyRequest()))
@@ -221,7 +229,7 @@ async def _start_handshake(
         attempt.resources.push_async_callback(_cancel_tasks, tasks)
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if not channel.responded.is_set():
-            raise ClosedEarly(is_after_tls=False)
+            raise ClosedEarly(is_after_tls=access is not None)
         return _Handshake(channel, identify)
 
     async def dial_directly(attempt: Attempt[SocketAddress, _Handshake]) -> _Handshake:
@@ -238,16 +246,20 @@ async def _start_handshake(
         won = await dial_route(path, lambda attempt: wait_for_server(attempt, relayed))
     else:
         if access is not None:
-            access.material()  # report unusable files even if no server is reachable
+            access.context()  # report unusable files even if no server is reachable
         candidates = await find_candidates(address, limits.dns_seconds)
         failures: dict[SocketAddress, Exception] = {}
         try:
-            won = await dial_first(candidates, dial_directly, failures, overlaps=limits.overlaps)
+            won = await dial_first(
+                candidates, dial_directly, failures, may_differ=is_tls_rejection, overlaps=limits.overlaps
+            )
         except NoConnection:
-            if isinstance(error := choose_error(failures), ClosedEarly):
-                error = await explain_closed_connection(address, candidates(), access)
+            if isinstance(error := choose_error(failures), ssl.SSLError | ClosedEarly):
+                error = await explain_failed_handshake(error, address, candidates(), access)
             raise error from None
     await resources.enter_async_context(won.resources)
+    assert isinstance(won.result.channel, GrpcioChannel)  # noqa: S101
+    won.result.channel.chosen.set()
     return won.result
 
 
@@ -258,10 +270,11 @@ async def _cancel_tasks(tasks: Sequence[asyncio.Task[Any]]) -> None:
 
 
 async def _identify(
-    handshake: _Handshake, path: str | Route, member: ReportedMember | None, access: Access | None, seconds: float
+    handshake: _Handshake, path: str | Route, member: ReportedMember | None, seconds: float
 ) -> AdminChannel:
     """Complete the handshake, and check that the node is `member`, if that is given."""
-    channel, started = AdminChannel(path, handshake.channel), [handshake.identify]
+    channel = AdminChannel(path, handshake.channel)
+    started = [] if handshake.identify is None else [handshake.identify]
     channel.may_be_shared = member is None
 
     def start_call() -> Any:
@@ -272,9 +285,7 @@ async def _identify(
     try:
         reply = await channel.read_first(start_call, seconds)
     except NotSent as error:
-        # grpcio has no typed errors for a failed TLS handshake, so find the cause with a session's transport.
-        async with open_channel(path, access, dns_timeout=seconds, step_seconds=seconds):
-            raise ConnectFailed(f"the handshake failed: {error.__cause__}") from error
+        raise ConnectFailed(f"the handshake failed: {error.__cause__ or error.reason}") from error
     except grpc.aio.AioRpcError as error:
         if member is None and not (_is_unserved(error) or error.code() is grpc.StatusCode.DEADLINE_EXCEEDED):
             return channel  # a node has responded, and the command's own call will show whether it is served

@@ -107,11 +107,14 @@ async def _explain_tls_error(error: ssl.SSLError, addresses: Sequence[SocketAddr
     return NotSent(details)
 
 
-async def explain_closed_connection(
-    address: str, addresses: Sequence[SocketAddress], access: Access | None, *, is_after_tls: bool = False
+async def explain_failed_handshake(
+    error: ssl.SSLError | ClosedEarly, address: str, addresses: Sequence[SocketAddress], access: Access | None
 ) -> NotSent:
-    """Return the error for a connection that the server closed before its first frame. See `ClosedEarly`."""
-    if not ((access is None or is_after_tls) and await _probe_for_tls(address, addresses)):
+    """Return the error for a connection that either side closed before the server's first frame."""
+    if isinstance(error, ssl.SSLError):
+        assert access is not None  # noqa: S101
+        return await _explain_tls_error(error, addresses, access)
+    if not ((access is None or error.is_after_tls) and await _probe_for_tls(address, addresses)):
         return ConnectFailed("the connection was closed")
     if access is None:
         reason = (
@@ -283,7 +286,7 @@ async def _open_relayed_connection(
     route: Route, access: Access | None, limits: Limits
 ) -> AsyncIterator[tuple[Connection, Endpoint]]:
     async with open_relay(route, access, limits) as (sock, call):
-        tls = None if access is None else (access.context, _server_name(access, route.address))
+        tls = None if access is None else (access.context, server_name(access, route.address))
 
         async def handshake(attempt: Attempt[Route, Connection]) -> Connection:
             # The relay has reached the member's own address, so another attempt would wait for the same node.
@@ -394,7 +397,7 @@ async def _open_direct_connection(
     candidates = await find_candidates(address, limits.dns_seconds)
     if access is not None and access.allow_plaintext and await speaks_tls(candidates()) is False:
         access = None
-    tls = None if access is None else (access.context, _server_name(access, address))
+    tls = None if access is None else (access.context, server_name(access, address))
     try:
         metadata = {} if access is None else access.metadata()
         connection, ip_and_port = await connect(
@@ -402,13 +405,8 @@ async def _open_direct_connection(
         )
     except TlsError as error:
         raise NotSent(str(error)) from error
-    except ssl.SSLError as error:
-        assert access is not None  # noqa: S101
-        raise await _explain_tls_error(error, candidates(), access) from error
-    except ClosedEarly as error:
-        raise await explain_closed_connection(
-            address, candidates(), access, is_after_tls=error.is_after_tls
-        ) from error
+    except (ssl.SSLError, ClosedEarly) as error:
+        raise await explain_failed_handshake(error, address, candidates(), access) from error
     try:
         yield connection, Endpoint(ip_and_port, address, metadata, tls)
     finally:
@@ -424,7 +422,7 @@ async def _report_tls_failure(address: str, access: Access, reason: str) -> str:
     metadata = {TLS_FAILURE_KEY: reason.encode("ascii", "replace").decode()}
     with suppress(grpc.aio.AioRpcError, TlsError, OSError, TimeoutError):
         addresses = await _resolve_address(address, DNS_TIMEOUT_SECONDS)
-        tls = guest.context, _server_name(access, address)
+        tls = guest.context, server_name(access, address)
         async with asyncio.timeout(TLS_REPORT_TIMEOUT_SECONDS):
             connection, ip_and_port = await connect(lambda: addresses, tls, MAX_MESSAGE_BYTES)
             try:
@@ -449,7 +447,7 @@ def resolve_access(access: CommandAccess) -> Access | None:
     return client_access() if access is None else access or None
 
 
-def _server_name(access: Access, address: str) -> str:
+def server_name(access: Access, address: str) -> str:
     """Return the name that the server's certificate must have. A final dot is no part of that name."""
     return (access.files.server_name or partition_address(address)[0]).removesuffix(".")
 

@@ -152,9 +152,16 @@ class Channel:
     A call with a `timeout` raises AioRpcError after that many seconds.
     """
 
+    #: Unlike a `GrpcioChannel`, this channel does not recognize a gRPC proxy by its headers.
+    has_proxy = False
+
     def __init__(self, connection: Connection, endpoint: Endpoint) -> None:
         self._connection = connection
         self._endpoint = endpoint
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection.close_error is None
 
     def unary_unary(self, method: str, request_serializer: Any, response_deserializer: Any, **_: Any) -> Any:
         async def ask(request: Any, *, timeout: float | None = None) -> Any:  # noqa: ASYNC109 - grpc.aio's name
@@ -257,15 +264,20 @@ async def connect(
         attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
         return connection
 
-    def may_differ(error: Exception) -> bool:
-        # Callers take a rejected certificate as final, but each backend of a load balancer has its own TLS files.
-        return isinstance(error, ssl.SSLError) or (isinstance(error, ClosedEarly) and error.is_after_tls)
-
     failures: dict[SocketAddress, Exception] = {}
     with suppress(NoConnection):
-        won = await dial_first(candidates, handshake, failures, may_differ=may_differ, overlaps=overlaps)
+        won = await dial_first(candidates, handshake, failures, may_differ=is_tls_rejection, overlaps=overlaps)
         return won.result, won.way
     raise choose_error(failures)
+
+
+def is_tls_rejection(error: Exception) -> bool:
+    """Return whether one side has rejected the other's TLS setup.
+
+    A dial repeats such an attempt. Callers take a rejected certificate as final, but each backend of a load
+    balancer has its own TLS files.
+    """
+    return isinstance(error, ssl.SSLError) or (isinstance(error, ClosedEarly) and error.is_after_tls)
 
 
 def choose_error(failures: dict[SocketAddress, Exception]) -> Exception:

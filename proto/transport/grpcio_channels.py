@@ -2,10 +2,13 @@
 
 grpcio normally opens its own connections, and reconnects without notice. Behind a load balancer, its next
 connection may reach another node. So the channel's target is a local socket that accepts one connection, whose
-bytes are copied to and from the dialer's socket. TLS, HTTP/2 and gRPC are grpcio's, end to end.
+bytes are copied to and from the dialer's socket. HTTP/2 and gRPC are grpcio's, end to end.
 
-The calls block in native threads. `grpc.aio` has one poller for all event loops of a process, which works neither
-with short-lived loops in several threads nor with gevent.
+TLS is Python's, as for sessions, so that a command accepts the same certificates as a client. grpcio's TLS library
+cannot connect to a node with an Ed25519 or P-521 key, and reports a failed handshake only as text.
+
+The calls block in native threads. `grpc.aio` has one poller for all event loops of a process, which does not
+work with short-lived loops in several threads.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import ssl
 import struct
 import sys
 import tempfile
@@ -23,9 +27,10 @@ from typing import Any
 
 import grpc
 import grpc.aio
-from raftstorage.proto.util.threads import start_thread
+from raftstorage.proto.util.threads import is_gevent_patched, start_thread
 
-from .channels import MAX_MESSAGE_BYTES
+from .channels import MAX_MESSAGE_BYTES, server_name
+from .client_calls import ClosedEarly
 from .errors import NotSent, rpc_error
 from .relay import MAX_CHUNK_BYTES
 from .sockets import close_after_fork, unix_socket
@@ -45,13 +50,28 @@ _NO_CONNECTION = "failed to connect to all addresses"
 _HAS_ABSTRACT_SOCKETS = sys.platform == "linux"
 _PEER_CREDENTIALS = struct.Struct("iII")  # Linux's struct ucred: process id, user id and group id
 
+#: The ids of the processes, among this process and its ancestors, that have opened a channel.
+_channel_pids: set[int] = set()
+
+
+def can_use_grpcio() -> bool:
+    """Return whether grpcio's calls are safe from deadlocks in this process.
+
+    Under gevent, grpcio's locks are gevent's, which native threads cannot share. After a fork, grpcio may wait for
+    threads that exist only in the parent.
+    """
+    return not is_gevent_patched() and _channel_pids <= {os.getpid()}
+
 
 class GrpcioChannel:
     """Adapts a blocking grpcio channel to asyncio, for gRPC's generated stubs. Calls raise AioRpcError."""
 
     def __init__(self, channel: grpc.Channel, metadata: dict[str, str]) -> None:
-        #: Is set when the server's first bytes have arrived.
+        #: Is set when the server's first bytes have arrived, not counting the TLS handshake.
         self.responded = asyncio.Event()
+        #: Those bytes reach grpcio, which then sends its calls, only after the owner has set this. So a connection
+        #: that loses to an overlapping attempt sends no call.
+        self.chosen = asyncio.Event()
         #: Becomes False once the connection is known to be lost. The channel never gets another connection.
         self.is_open = True
         #: Becomes True once a response has had a `server` header, which nginx and Envoy add, and nodes never send.
@@ -122,29 +142,83 @@ class GrpcioChannel:
             await asyncio.wait(self._running)
 
 
+class _Stream:
+    """The bytes to and from the server on a non-blocking socket. All methods raise OSError on failure."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+
+    async def send(self, data: bytes) -> None:
+        await asyncio.get_running_loop().sock_sendall(self.sock, data)
+
+    async def receive(self) -> bytes:
+        """Return the next bytes, or b"" if the other end has closed the connection."""
+        return await asyncio.get_running_loop().sock_recv(self.sock, MAX_CHUNK_BYTES)
+
+
+class _TlsStream(_Stream):
+    """A stream that is encrypted. One task may send while another task receives."""
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, name: str) -> None:
+        super().__init__(sock)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=name)
+
+    async def complete_handshake(self) -> None:
+        """Raise ClosedEarly if the server closes the connection, and ssl.SSLError if the handshake fails."""
+        try:
+            while True:
+                with suppress(ssl.SSLWantReadError):
+                    self._tls.do_handshake()
+                    return await super().send(self._outgoing.read())
+                await super().send(self._outgoing.read())
+                await self._fill_buffer()
+        except (ConnectionError, ssl.SSLEOFError) as error:
+            raise ClosedEarly(is_after_tls=False) from error
+
+    async def send(self, data: bytes) -> None:
+        self._tls.write(data)
+        await super().send(self._outgoing.read())
+
+    async def receive(self) -> bytes:
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                return self._tls.read(MAX_CHUNK_BYTES)
+            await self._fill_buffer()
+
+    async def _fill_buffer(self) -> None:
+        if not (data := await super().receive()):
+            raise ConnectionResetError("the connection was closed")
+        self._incoming.write(data)
+
+
 @asynccontextmanager
 async def open_grpcio_channel(
     sock: socket.socket, authority: str, access: Access | None
 ) -> AsyncIterator[GrpcioChannel]:
-    """Open a channel on the connected, non-blocking `sock`. The first call starts the handshake.
+    """Complete the TLS handshake, if any, on the connected, non-blocking `sock`, and open a channel on it.
 
-    The node's certificate must be valid for the host in `authority`. Raises TlsError if the TLS files cannot be
-    used, and OSError if the local socket cannot be created.
+    The first call starts HTTP/2. The node's certificate must be valid for the host in `authority`. Raises TlsError
+    if the TLS files cannot be used, ssl.SSLError or ClosedEarly if the handshake fails, and OSError if the local
+    socket cannot be created.
     """
+    remote, scheme, metadata = _Stream(sock), "http", {}
+    if access is not None:
+        scheme, metadata = "https", access.metadata()
+        remote = _TlsStream(sock, access.context(), server_name(access, authority))
+        await remote.complete_handshake()
     async with AsyncExitStack() as resources:
         listener, target = _listen(resources)
-        options = [*_OPTIONS, ("grpc.default_authority", authority)]
-        if access is None:
-            blocking, metadata = grpc.insecure_channel(target, options), {}
-        else:
-            metadata = access.metadata()
-            blocking = grpc.secure_channel(target, access.tls_credentials(), [*options, *access.options()])
+        accepted = _accept_own_connection(listener, resources)
+        options = [*_OPTIONS, ("grpc.default_authority", authority), ("grpc.http2_scheme", scheme)]
+        _channel_pids.add(os.getpid())
+        blocking = grpc.insecure_channel(target, options)
         resources.callback(blocking.close)
         channel = GrpcioChannel(blocking, metadata)
         # The end of the connection ends all calls, so no thread uses the channel when it is closed.
         resources.push_async_callback(channel.wait_for_threads)
-        resources.callback(listener.close)
-        forwarding = asyncio.create_task(_forward(listener, sock, channel))
+        resources.callback(_close_accepted, accepted)
+        forwarding = asyncio.create_task(_forward(accepted, remote, channel))
         resources.push_async_callback(asyncio.wait, {forwarding})
         resources.callback(forwarding.cancel)
         yield channel
@@ -166,23 +240,44 @@ def _listen(resources: AsyncExitStack) -> tuple[socket.socket, str]:
     return listener, target
 
 
-async def _accept_own_connection(listener: socket.socket) -> socket.socket:
-    """Return the first connection from this process. Any local user can connect to an abstract socket."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(listener, readable.set)  # `loop.sock_accept` logs an error if it is cancelled too late
-    try:
-        while True:
-            await readable.wait()
-            readable.clear()
-            with suppress(BlockingIOError):
-                local, _ = listener.accept()
-                if not _HAS_ABSTRACT_SOCKETS or _read_peer_pid(local) == os.getpid():
-                    close_after_fork(local)
-                    local.setblocking(False)
-                    return local
-                local.close()
-    finally:
-        loop.remove_reader(listener)
+def _accept_own_connection(listener: socket.socket, resources: AsyncExitStack) -> asyncio.Future[socket.socket]:
+    """Return a future for the first connection from this process. Close all others until `resources` exits.
+
+    Any local user can connect to an abstract socket, and can bind its name once that is free. So the listener must
+    outlive the channel. Otherwise grpcio could reconnect to another user's process, and send it the token.
+    """
+    loop = asyncio.get_running_loop()
+    accepted: asyncio.Future[socket.socket] = loop.create_future()
+
+    def accept() -> None:
+        try:
+            local, _ = listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        except OSError:  # the process is out of descriptors, and only closing the listener fails grpcio's call
+            stop_listening()
+            return
+        if accepted.done() or (_HAS_ABSTRACT_SOCKETS and _read_peer_pid(local) != os.getpid()):
+            local.close()
+        else:
+            close_after_fork(local)
+            local.setblocking(False)
+            accepted.set_result(local)
+
+    def stop_listening() -> None:
+        if listener.fileno() >= 0:
+            loop.remove_reader(listener)
+            listener.close()
+
+    loop.add_reader(listener, accept)
+    resources.callback(stop_listening)
+    return accepted
+
+
+def _close_accepted(accepted: asyncio.Future[socket.socket]) -> None:
+    """Close grpcio's connection, also if it arrives later."""
+    if not (accepted.cancel() or accepted.cancelled()):
+        accepted.result().close()
 
 
 def _read_peer_pid(sock: socket.socket) -> int:
@@ -190,29 +285,27 @@ def _read_peer_pid(sock: socket.socket) -> int:
     return int(_PEER_CREDENTIALS.unpack(credentials)[0])
 
 
-async def _forward(listener: socket.socket, remote: socket.socket, channel: GrpcioChannel) -> None:
-    """Accept grpcio's first connection, and copy bytes both ways until the server or grpcio closes it."""
-    loop = asyncio.get_running_loop()
+async def _forward(accepted: asyncio.Future[socket.socket], remote: _Stream, channel: GrpcioChannel) -> None:
+    """Wait for grpcio's connection, and copy bytes both ways until the server or grpcio closes it."""
 
-    async def copy(source: socket.socket, sink: socket.socket) -> None:
+    async def copy(source: _Stream, sink: _Stream) -> None:
         with suppress(OSError):
-            while data := await loop.sock_recv(source, MAX_CHUNK_BYTES):
+            while data := await source.receive():
                 if source is remote:
                     channel.responded.set()
-                await loop.sock_sendall(sink, data)
+                    await channel.chosen.wait()
+                await sink.send(data)
         # The other direction ends, too, but first delivers what the server sent before it closed the connection.
         with suppress(OSError):
-            remote.shutdown(socket.SHUT_RDWR)
+            remote.sock.shutdown(socket.SHUT_RDWR)
 
-    with suppress(OSError), listener:
-        local = await _accept_own_connection(listener)
-        listener.close()
-        with local:
-            copies = [loop.create_task(copy(remote, local)), loop.create_task(copy(local, remote))]
-            try:
-                await asyncio.wait(copies[:1])
-            finally:
-                channel.is_open = False
-                for task in copies:
-                    task.cancel()
-                await asyncio.wait(copies)
+    local = _Stream(await accepted)
+    with local.sock:
+        copies = [asyncio.create_task(copy(remote, local)), asyncio.create_task(copy(local, remote))]
+        try:
+            await asyncio.wait(copies[:1])
+        finally:
+            channel.is_open = False
+            for task in copies:
+                task.cancel()
+            await asyncio.wait(copies)

@@ -401,11 +401,6 @@ class Access:
         name = self.files.server_name
         return [("grpc.ssl_target_name_override", name)] if name else []
 
-    def tls_credentials(self) -> grpc.ChannelCredentials:
-        """Return grpcio's credentials without the token. Raises TlsError if the files cannot be used."""
-        authority, certificate, key = self.material()
-        return grpc.ssl_channel_credentials(authority, key or None, certificate or None)
-
     def credentials(self) -> grpc.ChannelCredentials:
         """Return grpcio's credentials with the token. Raises TlsError if the files cannot be used."""
         authority, certificate, key = self.material()

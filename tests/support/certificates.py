@@ -6,6 +6,7 @@ import ipaddress
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -44,14 +45,16 @@ class Authority:
         begins: float = -1,
         ends: float = 30,
         trusts: Iterable[Authority] = (),
+        key: Any = None,
     ) -> Path:
         """Issue a certificate and write it to a TLS directory.
 
         As in a Kubernetes Secret volume, the files are replaced by switching a symbolic link. `name` is the common
         name: None omits it, and "" uses the directory's name. `begins` and `ends` give the validity period in days
-        from now. `trusts` lists the CAs to write to ca.crt instead of this CA.
+        from now. `trusts` lists the CAs to write to ca.crt instead of this CA. `key` is the private key, by
+        default a new P-256 key.
         """
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = key or ec.generate_private_key(ec.SECP256R1())
         names = [_general_name(host) for host in hosts]
         names += [x509.UniformResourceIdentifier(f"raftstorage:{role}") for role in roles]
         # As with `raftstorage certs` and the chart, only peers get the server usage.

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, closing, suppress
 
 import grpc.aio
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from raftstorage.node.rpc.server import Server
 from raftstorage.ops.admin import members
 from raftstorage.proto import admin_pb2 as pb
@@ -27,24 +28,27 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
-#: Children use a catalog after their parent has, and the parent continues to use it.
+#: Children use a catalog after their parent has, and the parent continues to use it. A child must
+#: avoid grpcio, whose older releases hang if another thread had a call in progress during the fork.
 FORK = """
-import os, sys
+import os, sys, grpc
 from raftstorage.client.cluster.catalog import Catalog
 catalog = Catalog(sys.argv[1])
 for number in range(3):
     catalog.list()
     if (child := os.fork()) == 0:
+        del grpc.insecure_channel
         catalog.create(f"forked{number}")
         sys.exit(0)
     assert os.waitpid(child, 0)[1] == 0
 print(sum(each.name.startswith("forked") for each in catalog.list().databases))
 """
-#: Greenlets use a catalog concurrently, while another greenlet keeps running.
+#: Greenlets use a catalog concurrently, while another greenlet keeps running. grpcio would deadlock at random.
 GEVENT = """
 from gevent import monkey
 monkey.patch_all()
-import sys, gevent
+import sys, gevent, grpc
+del grpc.insecure_channel
 from raftstorage.client.cluster.catalog import Catalog
 catalog, turns = Catalog(sys.argv[1]), []
 def count():
@@ -112,11 +116,51 @@ def test_another_process_cannot_take_the_connection(monkeypatch):
             stranger, own = (resources.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(2))
             for each in (stranger, own):
                 each.connect(listener.getsockname())
-            with await grpcio_channels._accept_own_connection(listener) as local:
+            with await grpcio_channels._accept_own_connection(listener, resources) as local:
                 local.send(b"x")
             assert (stranger.recv(1), own.recv(1)) == (b"", b"x")
 
     asyncio.run(work())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
+def test_the_local_name_stays_taken_while_grpcio_may_reconnect(node, accepted, monkeypatch):
+    names, create = [], grpcio_channels.unix_socket
+    monkeypatch.setattr(grpcio_channels, "unix_socket", lambda path: names.append(path) or create(path))
+
+    def is_free(name):
+        with socket.socket(socket.AF_UNIX) as other, suppress(OSError):
+            other.bind(name)
+            return True
+        return False
+
+    async def work():
+        channel = await open_admin_channel({node.addresses: None}, None, 60)
+        async with channel.resources:
+            node.call(lambda: [each.abort(ConnectionError()) for each in accepted])
+            await until(lambda: not channel.is_open())
+            assert not all(map(is_free, names))
+        assert all(map(is_free, names))
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize(
+    "key",
+    [ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP521R1())],
+    ids=["Ed25519", "P-521"],
+)
+def test_a_command_accepts_the_keys_that_a_session_accepts(tmp_path, key):
+    tls = Authority().issue(tmp_path / "tls", "peer", key=key)
+
+    async def work(address):
+        async with open_channel(address, client_access(tls)):
+            channel = await open_admin_channel({address: None}, client_access(tls), 60)
+        async with channel.resources:
+            assert (await channel.stub.Members(pb.MembersRequest())).leader_id == 1
+
+    with closing(Nodes(tmp_path, count=1, tls=tls)) as nodes:
+        asyncio.run(work(nodes.addresses))
 
 
 def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(node, accepted, monkeypatch):
