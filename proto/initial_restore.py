@@ -13,4 +13,5 @@ REQUEST_ID_PREFIX = b"restore:"
 
 def derive_request_id(source: str) -> bytes:
     """Return the 16-byte id of the request that completes the restore from `source`."""
-    return REQUEST_ID_PREFIX + hashlib.sha256(source.encode(errors="surrogateescape")).digest()[:8]
+    # A node removes the whitespace around the value of a variable, and a command does not.
+    return REQUEST_ID_PREFIX + hashlib.sha256(source.strip().encode(errors="surrogateescape")).digest()[:8]

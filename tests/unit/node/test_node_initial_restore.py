@@ -83,6 +83,7 @@ FIRST, LATER, OWN = "s3://old/site at 10:41", "s3://old/site at 10:42", "s3://ow
     [
         pytest.param(None, {"": True, FIRST: True}, id="never restored"),
         pytest.param(FIRST, {"": False, FIRST: False, LATER: True, OWN: True}, id="restored"),
+        pytest.param(f"{FIRST} ", {FIRST: False}, id="restored with a trailing space, which nodes remove"),
         pytest.param("", {FIRST: False, "/backup": False, f"{OWN}-2": False, OWN: True}, id="restored by 0.5.0"),
     ],
 )
