@@ -158,7 +158,7 @@ class Security:
         advice = self._adviser.choose(
             "issue a certificate that lists this name, as with `raftstorage certs issue --host`",
             chart=f"issue a certificate for the release {release} in the namespace {namespace} "
-            "(docs/operations/kubernetes-tls.md, If the certificate does not fit)",
+            "(docs/operations/kubernetes-tls.md, If the certificate lacks a host name)",
         )
         return format_problem(f"this node's certificate is not valid for its host name {self._host}", advice)
 

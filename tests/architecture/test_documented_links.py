@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -41,6 +42,21 @@ def missing_files(page: Path) -> list[str]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_and_paths_exist(page: Path) -> None:
     assert (broken_links(page), missing_files(page)) == ([], [])
+
+
+def test_messages_name_existing_sections() -> None:
+    """A message names a section as (docs/PAGE.md, Heading)."""
+    sources = [file.read_text() for top in ("node", "client", "ops") for file in (ROOT / top).rglob("*.py")]
+    named = [
+        reference
+        for source in sources
+        if "(docs/" in source
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+        for reference in re.findall(r"\((docs/\S+\.md), ([^)]+)\)", node.value)
+    ]
+    assert named
+    assert [(page, heading) for page, heading in named if f"# {heading}\n" not in (ROOT / page).read_text()] == []
 
 
 def test_broken_links_and_paths_are_detected(tmp_path: Path) -> None:
