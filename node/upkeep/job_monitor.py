@@ -89,9 +89,11 @@ class JobMonitor:
             )
         if refusal := self._find_restore_refusal():
             advice = self._adviser.choose(
-                "restore into empty directories. To keep this data, restart the nodes without --await-restore",
-                chart="restore without the old volumes (docs/operations/kubernetes-operations.md, Restore a "
-                "backup). To keep this data, remove the value restore.from",
+                "restore into empty directories. To keep this data, restart the nodes with their earlier options, "
+                "without --await-restore",
+                chart="restore without the old volumes (docs/operations/kubernetes-operations.md, If the "
+                "restore is refused). To keep this data, remove the value restore.from, and give backup.to and "
+                "blobStore.url the values that they had with this data",
             )
             effect = "Applications get that data, and no backup starts in a new location"
             yield format_problem(f"the restore was refused, because {refusal}. {effect}", advice)
