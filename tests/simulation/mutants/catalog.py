@@ -249,7 +249,7 @@ def counts_a_vote_as_a_commit() -> AbstractContextManager[object]:
 
 
 MUTANTS: list[Mutant] = [
-    *core.MUTANTS,
+    *(mutant for mutant in core.MUTANTS if mutant is not core.reads_before_the_noop),
     core.commits_older_terms,
     membership.begins_a_second_change,
     changes.counts_one_majority_while_joint,
@@ -324,6 +324,7 @@ MUTANTS: list[Mutant] = [
 
 #: Mutants that the simulator does not catch reliably.
 UNCAUGHT: list[Mutant] = [
+    core.reads_before_the_noop,  # caught by the tests of the Raft core
     restores.accepts_writes_from_unverified_sessions,  # caught by a unit test
     truncates_corruption_like_a_torn_write,  # caught by a unit test, and by one seed in hundreds
     snapshots.resumes_after_unsynced_data,

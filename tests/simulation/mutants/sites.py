@@ -146,7 +146,7 @@ MANY_SITES_MUTANTS = {
 #: The mutants of the two-site simulator, each with the first seed that catches it.
 _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_that_a_pack_did_not_wait: 0,
-    serves_snapshots_that_a_missed_pack_broke: 8,
+    serves_snapshots_that_a_missed_pack_broke: 13,
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
@@ -154,7 +154,7 @@ _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
-    hides_a_failover_from_transactions: 8,
+    hides_a_failover_from_transactions: 14,
     reports_an_unknown_outcome_as_lost: 0,
 }
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}

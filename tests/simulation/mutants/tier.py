@@ -92,11 +92,11 @@ def sweeps_named_databases() -> AbstractContextManager[object]:
 #: Each mutant with a seed that catches it, and a part of the failure message.
 MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     marks_before_upload: (0, "is not in the store"),
-    sweeps_the_current_epoch: (33, "visible blob"),
+    sweeps_the_current_epoch: (11, "visible blob"),
     does_not_fence: (43, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
-    does_not_read_back: (11, "is corrupt"),
+    does_not_read_back: (5, "is corrupt"),
     ignores_the_grace_period: (0, "within the grace period"),
     sweeps_named_databases: (2, "destroys"),
 }
