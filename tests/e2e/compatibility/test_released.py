@@ -150,6 +150,12 @@ def test_a_stored_backup_is_verified_continued_and_restored(release, tmp_path, i
         check_library(connection, edited=True)
 
 
+def adopt_backup(*arguments):
+    """An unpacked sample is a copy of all its nodes, so it continues their backup only after an adoption."""
+    status, _, err = raftstorage("backup", "adopt", *arguments, "--yes")
+    assert status == 0, err
+
+
 @pytest.mark.parametrize("release", releases("encrypted"))
 def test_an_encrypted_backup_of_a_database_that_was_restored_in_place_continues(release, tmp_path):
     directory, stored = (unpack(release, name, tmp_path) for name in ("encrypted", "encrypted-backup"))
@@ -167,6 +173,7 @@ def test_an_encrypted_backup_of_a_database_that_was_restored_in_place_continues(
             connection.root["value"] = "x" * 5_000_000
         with db.transaction() as connection:
             connection.root["value"] = "later"
+        adopt_backup(*backup, "--from", f"{cluster.addresses}/shop")
         status, _, err = raftstorage("backup", *backup, "--from", f"{cluster.addresses}/shop", "--keep", "0d")
         assert status == 0, err
     assert restore("after") == "later"
@@ -191,6 +198,7 @@ def test_named_databases_with_a_blob_store_and_a_backup_stay_usable(release, tmp
     with ForkedCluster(nodes=3, directory=directory, blob_store=str(store)) as cluster:
         for name in ("shop", "blog"):
             check_tenant(f"{cluster.addresses}/{name}", name, tmp_path / name)
+        adopt_backup(str(backup), "--from", cluster.addresses)
         for command in (
             ["restore", str(backup), "--storage", "shop", "--dir", str(tmp_path / "restored")],
             ["blobs", "verify", str(store), "--from", cluster.addresses],
