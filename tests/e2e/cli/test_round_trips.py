@@ -106,10 +106,10 @@ def test_export_killed_during_a_blob_resumes(
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
     done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
     program = (
-        "import os, shutil, signal, sys\n"
+        "import io, os, shutil, signal, sys\n"
         "copy = shutil.copyfileobj\n"
         "def dies(source, file, length=0):\n"
-        f"    if os.fstat(source.fileno()).st_size == {databases.LARGE}:\n"
+        f"    if not isinstance(source, io.BytesIO) and os.fstat(source.fileno()).st_size == {databases.LARGE}:\n"
         "        file.write(source.read(1 << 20)); file.flush()\n"
         "        os.kill(os.getpid(), signal.SIGKILL)\n"
         "    copy(source, file, length)\n"

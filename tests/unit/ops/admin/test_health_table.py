@@ -434,11 +434,14 @@ TABLE = HEALTHY | {
 COMMAND = re.compile(r"(?<!check that )(?<!wait for )(?<!log of )raftstorage ((?!follow SITE).+?)(?:[,.] |$)")
 
 
-def run_remedies(findings: list[dict[str, Any]], addresses: str) -> bool:
-    """Type each command that the findings advise, and answer its question. Returns whether there was any."""
+def run_remedies(findings: list[dict[str, Any]], addresses: str, backup: Path) -> bool:
+    """Type each command that the findings advise, and answer its question. Returns whether there was any.
+
+    The advice has a placeholder for the backup if its path is too long for the name of its subscriber.
+    """
     commands = dict.fromkeys(command for each in findings for command in COMMAND.findall(each["advice"]))
     for command in commands:
-        words = shlex.split(command.replace("SIZE", "1GiB"))
+        words = shlex.split(command.replace("SIZE", "1GiB").replace("LOCATION", shlex.quote(str(backup))))
         answer = words[-1] if "drop" in words else "yes"
         done = CliRunner().invoke(app, words, input=f"{answer}\n", env={"RAFTSTORAGE_URI": addresses})
         assert done.exit_code == (words[0] == "verify"), f"{command}: {done.output}"  # `verify` finds the damage
@@ -489,7 +492,7 @@ def test_status_its_exit_code_and_the_alerts_agree(
         assert (plain.exit_code, strict.exit_code) == (row.health == "unavailable", row.health != "healthy")
         check_alerts(hosting, row.alerts, tmp_path / "alerts.json")
         hosting.close()  # `database drop` refuses while applications are connected
-        assert run_remedies(read_status()["findings"], nodes.addresses) == bool(row.remedied)
+        assert run_remedies(read_status()["findings"], nodes.addresses, tmp_path / "backup") == bool(row.remedied)
         if row.remedied:
             command[2] = ",".join(nodes.members[each] for each in nodes.nodes)  # a remedy may remove a member
             assert (after := read_status())["health"] == row.remedied, after["findings"]
