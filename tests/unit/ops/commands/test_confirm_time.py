@@ -1,4 +1,4 @@
-"""`confirm-time` previews what the known jobs would delete, and does not go on unattended if that fails."""
+"""`confirm-time` previews what the known jobs would delete, and needs a confirmation if the preview fails."""
 
 from __future__ import annotations
 
