@@ -38,11 +38,12 @@ if TYPE_CHECKING:
 #: build many objects up to a quarter of their time.
 GC_THRESHOLD = 10_000
 MAX_TIMEOUT_SECONDS, THOROUGH_TIMEOUT_SECONDS = 600, 7200
+DEFAULT_SEED = 1
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("raftstorage")
-    group.addoption("--seed", type=int, default=1, help="seed of randomized tests (default: 1)")
+    group.addoption("--seed", type=int, default=DEFAULT_SEED, help="seed of randomized tests (default: 1)")
     group.addoption("--thorough", action="store_true", help="also run the tests that are too slow for CI")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"
@@ -120,18 +121,30 @@ def _restore_sigint() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def _configure_hypothesis(config: pytest.Config) -> None:
+    """Make Hypothesis' examples depend only on `--seed`, and disable its deadlines.
+
+    A slow example on a busy host is not a failure.
+    """
+    if config.option.seed != DEFAULT_SEED:
+        config.option.hypothesis_seed = config.option.seed  # Hypothesis' plugin reads this option after this hook
+    settings.register_profile(
+        "untimed",
+        settings(),
+        deadline=None,
+        derandomize=config.option.hypothesis_seed is None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.load_profile("untimed")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     _restore_sigint()
     _partition_ports()
     for plugin in ("tiers", "watchdog"):
         config.pluginmanager.import_plugin(f"tests.support.{plugin}")
     gc.set_threshold(GC_THRESHOLD)
-    # Disable Hypothesis' deadlines: a slow example on a busy host is not a failure. Its examples are the same in
-    # every run.
-    settings.register_profile(
-        "untimed", settings(), deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow]
-    )
-    settings.load_profile("untimed")
+    _configure_hypothesis(config)
 
 
 def pytest_report_header(config: pytest.Config) -> str:

@@ -31,13 +31,12 @@ FACTOR = max(1, int(os.environ.get("RAFTSTORAGE_EXAMPLES", "1")))
 def explore(what: Callable[[], None] | type[RuleBasedStateMachine], examples: int, steps: int = 20) -> None:
     """Run a `given` function, or a state machine with up to `steps` steps, on `examples` examples.
 
-    The examples are the same in every run, so that an unrelated change cannot fail in CI by chance.
+    The examples depend only on `--seed`, so that an unrelated change cannot fail in CI by chance.
     """
     profile = settings(
         max_examples=examples * FACTOR,
         stateful_step_count=steps,
         deadline=None,
-        derandomize=True,
         database=None,
         print_blob=False,
         phases=(Phase.explicit, Phase.generate, Phase.target, Phase.shrink),

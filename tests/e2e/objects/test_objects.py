@@ -34,7 +34,6 @@ def test_connections_match_the_model_across_failovers(cluster: LocalCluster) -> 
     chosen = settings(
         max_examples=8,
         stateful_step_count=20,
-        derandomize=True,
         deadline=None,
         database=None,
         suppress_health_check=list(HealthCheck),

@@ -21,7 +21,6 @@ def test_database_matches_the_model(kind: str, db_address: str) -> None:
             settings=settings(
                 max_examples=12,
                 stateful_step_count=25,
-                derandomize=True,
                 deadline=None,
                 database=None,
                 suppress_health_check=list(HealthCheck),
