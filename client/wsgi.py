@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from raftstorage.proto.util.threads import shared_lock
 
 from .cluster import Cluster
-from .storage.commit.reservations import Attempt, Objects, observe_request
+from .storage.commit.reservations import Attempt, Conflict, Objects, observe_request
 
 #: A kind of request reserves for this long after one of its requests has conflicted or queued.
 CONTENTION_SECONDS = 10.0
 #: A request that has waited this long for a reservation has queued.
 MIN_QUEUED_SECONDS = 0.05
+#: This many requests reserve an object whose class can merge, before one request tests whether it merges again.
+MAX_MERGEABLE_TURNS = 16
 #: The number of kinds that are remembered, and the length of the view name that distinguishes them.
 MAX_KINDS, MAX_VIEW_CHARS = 64, 100
 #: Requests with these methods never reserve before their first attempt.
@@ -27,25 +30,42 @@ _VIEW = re.compile(r"/((?:@|\+\+add\+\+)[^/]*)")
 
 #: A request's method and view name.
 Kind = tuple[str, str]
+#: An object, as its database and its oid.
+Target = tuple[Cluster, bytes]
 
 
 class _Contention(NamedTuple):
-    """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them."""
+    """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them.
 
-    objects: Mapping[Cluster, Objects]
+    `turns` has the number of further requests that reserve each object. At 0, the next request runs without the
+    object's reservation, and its outcome decides whether the object is reserved or forgotten.
+    """
+
+    turns: Mapping[Target, float]
     attempt_seconds: float
     expires_at: float
     pid: int
 
+    def plan_first_attempt(self) -> Attempt | None:
+        """Return what a request reserves before its first attempt, or None."""
+        objects: dict[Cluster, dict[bytes, bool]] = {}
+        for (cluster, oid), turns in self.turns.items():
+            if turns:
+                objects.setdefault(cluster, {})[oid] = True
+        # The duration of another request sizes the hold, but does not show that this request is slow too.
+        return Attempt(objects, longest_seconds=self.attempt_seconds) if objects else None
 
-def _intersect(ours: Mapping[Cluster, Objects], theirs: Mapping[Cluster, Objects]) -> dict[Cluster, Objects]:
-    """Return the objects that both sides write, without the databases that have none."""
-    common = {
-        cluster: {oid: True for oid, is_written in objects.items() if is_written and theirs[cluster].get(oid)}
-        for cluster, objects in ours.items()
-        if cluster in theirs
-    }
-    return {cluster: objects for cluster, objects in common.items() if objects}
+
+def _choose_turns(conflict: Conflict, is_repeated: bool) -> float:
+    """Return how many requests reserve the object of a conflict.
+
+    If the class cannot merge, each wait for the object has avoided a conflict, so the reservations need no limit.
+    Otherwise a wait proves nothing: a bucket that every request writes fails to merge only now and then, as when
+    it splits. Such an object is reserved only if it fails again at once, and only for a while.
+    """
+    if not conflict.has_resolver:
+        return math.inf
+    return MAX_MERGEABLE_TURNS if is_repeated else 0
 
 
 class _ContentionTable:
@@ -60,36 +80,45 @@ class _ContentionTable:
         is_valid = known is not None and time.monotonic() < known.expires_at and known.pid == os.getpid()
         return known if is_valid else None
 
-    def record_conflict(
-        self, kind: Kind, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float
-    ) -> None:
-        """Add the object that could not be merged, if the attempt wrote it.
+    def record_conflict(self, kind: Kind, cluster: Cluster, conflict: Conflict, turns: float) -> None:
+        """Add the object that could not be merged, and keep only the objects that the attempt wrote.
 
-        Reserving the attempt's other `objects` would make requests queue whose changes can be merged.
+        Reserving the attempt's other objects would make requests queue whose changes can be merged.
         """
         with self._lock:
-            earlier = {} if (known := self.find(kind)) is None else known.objects
-            unmerged = {**earlier, cluster: {conflict_oid: True, **earlier.get(cluster, {})}}
-            self._renew(kind, _intersect(unmerged, {**earlier, cluster: objects}), attempt_seconds)
+            unmerged = {} if (known := self.find(kind)) is None else dict(known.turns)
+            unmerged[cluster, conflict.oid] = max(turns, unmerged.get((cluster, conflict.oid), 0))
+            written = {
+                (database, oid): left
+                for (database, oid), left in unmerged.items()
+                if database is not cluster or conflict.objects.get(oid)
+            }
+            self._renew(kind, written, conflict.attempt_seconds)
 
     def record_queueing(self, kind: Kind) -> None:
         with self._lock:
             if (known := self.find(kind)) is not None:
-                self._renew(kind, known.objects, known.attempt_seconds)
+                self._renew(kind, known.turns, known.attempt_seconds)
 
-    def record_outcome(self, kind: Kind, committed: Mapping[Cluster, Objects]) -> None:
-        """Keep only the objects that a request has written, so that requests never queue without a reason."""
+    def record_outcome(self, kind: Kind, committed: Mapping[Cluster, Objects], used: Collection[Target]) -> None:
+        """Count a turn of each `used` object. Keep only the objects that the request has written."""
         with self._lock:
-            if (known := self.find(kind)) is not None and (common := _intersect(known.objects, committed)):
-                self._kinds[kind] = known._replace(objects=common)
+            known = self.find(kind)
+            turns = {
+                (cluster, oid): left
+                for (cluster, oid), before in ({} if known is None else known.turns).items()
+                if committed.get(cluster, {}).get(oid) and (left := before - ((cluster, oid) in used)) >= 0
+            }
+            if known is not None and turns:
+                self._kinds[kind] = known._replace(turns=turns)
             else:
                 self._kinds.pop(kind, None)
 
-    def _renew(self, kind: Kind, objects: Mapping[Cluster, Objects], attempt_seconds: float) -> None:
+    def _renew(self, kind: Kind, turns: Mapping[Target, float], attempt_seconds: float) -> None:
         self._kinds.pop(kind, None)
-        if objects:
+        if turns:
             expires_at = time.monotonic() + CONTENTION_SECONDS
-            self._kinds[kind] = _Contention(objects, attempt_seconds, expires_at, os.getpid())
+            self._kinds[kind] = _Contention(turns, attempt_seconds, expires_at, os.getpid())
         if len(self._kinds) > MAX_KINDS:
             del self._kinds[next(iter(self._kinds))]
 
@@ -97,15 +126,18 @@ class _ContentionTable:
 class _Request:
     """Passes on what the storages report about one request. Implements `RequestObserver`."""
 
-    def __init__(self, table: _ContentionTable, kind: Kind) -> None:
+    def __init__(self, table: _ContentionTable, kind: Kind, known: _Contention | None) -> None:
         self._table = table
         self._kind = kind
-        self._has_lost = False
+        # Requests that run together lose to the same commit. Only a request that began later shows a repetition.
+        self._known_at_start = frozenset(() if known is None else known.turns)
+        self._lost: set[Target] = set()
         self._committed: dict[Cluster, Objects] = {}
 
-    def on_conflict(self, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float) -> None:
-        self._has_lost = True
-        self._table.record_conflict(self._kind, cluster, objects, conflict_oid, attempt_seconds)
+    def on_conflict(self, cluster: Cluster, conflict: Conflict) -> None:
+        self._lost.add(target := (cluster, conflict.oid))
+        turns = _choose_turns(conflict, is_repeated=target in self._known_at_start)
+        self._table.record_conflict(self._kind, cluster, conflict, turns)
 
     def on_wait(self, seconds: float) -> None:
         if seconds >= MIN_QUEUED_SECONDS:
@@ -115,8 +147,8 @@ class _Request:
         self._committed.setdefault(cluster, objects)  # only a request's first transaction has the reservation
 
     def end(self) -> None:
-        if self._committed or not self._has_lost:
-            self._table.record_outcome(self._kind, self._committed)
+        if self._committed or not self._lost:
+            self._table.record_outcome(self._kind, self._committed, self._known_at_start - self._lost)
 
 
 class ReservationMiddleware:
@@ -124,7 +156,8 @@ class ReservationMiddleware:
 
     A request reserves objects before its first attempt if requests with the same method and view have conflicted
     or queued in this process within the last ten seconds. It reserves only objects that they could not merge, and
-    that all of them have written since. GET requests never reserve early. The Paste filter, for `zope.ini`, is
+    that all of them have written since. An object whose class can merge, such as a BTree's bucket, is reserved
+    only while its merges keep failing. GET requests never reserve early. The Paste filter, for `zope.ini`, is
     `egg:raftstorage#reservations`.
 
     Args:
@@ -141,9 +174,8 @@ class ReservationMiddleware:
                 return self._application(environ, start_response)
         view = _VIEW.search(environ.get("PATH_INFO", ""))
         kind = method[:MAX_VIEW_CHARS], "" if view is None else view[1][:MAX_VIEW_CHARS]
-        known, request = self._table.find(kind), _Request(self._table, kind)
-        # The duration of another request sizes the hold, but does not show that this request is slow too.
-        expected = None if known is None else Attempt(known.objects, longest_seconds=known.attempt_seconds)
+        known = self._table.find(kind)
+        request, expected = _Request(self._table, kind, known), known and known.plan_first_attempt()
         try:
             with observe_request(request, expected):
                 return self._application(environ, start_response)

@@ -60,12 +60,26 @@ class Attempt(NamedTuple):
     ended_at: float = 0.0
 
 
+class Conflict(NamedTuple):
+    """One database's part of an attempt that ended in a conflict.
+
+    Attributes:
+        objects: The objects on which a retry could lose again.
+        oid: The object that the ConflictError names, or b"" if the object is in another database.
+        has_resolver: Whether the attempt wrote that object, and the object's class can merge some conflicts.
+        attempt_seconds: The duration of the attempt, without its wait for a reservation.
+    """
+
+    objects: Objects
+    oid: bytes
+    has_resolver: bool
+    attempt_seconds: float
+
+
 class RequestObserver(Protocol):
     """Learns what the transactions of a contender's current request do. See `observe_request`."""
 
-    def on_conflict(
-        self, cluster: Cluster, objects: Objects, conflict_oid: bytes, attempt_seconds: float
-    ) -> None: ...
+    def on_conflict(self, cluster: Cluster, conflict: Conflict) -> None: ...
 
     def on_wait(self, seconds: float) -> None: ...
 
@@ -258,18 +272,18 @@ def begin_commit() -> int:
 
 
 def record_lost_attempt(
-    cluster: Cluster, objects: Objects, conflict_oid: bytes, began_at: float, ended_at: float
+    cluster: Cluster, objects: Objects, conflict_oid: bytes, has_resolver: bool, began_at: float, ended_at: float
 ) -> None:
     """Remember one database's objects of an attempt that ended in a conflict, with those of earlier attempts.
 
-    `conflict_oid` is the object that the ConflictError names, or b"" if the object is in another database.
+    See `Conflict` for the arguments.
     """
     contender = _register_contender()
     if (held := _held.get(contender)) is not None:
         began_at = max(began_at, held.acquired_at)
     seconds = ended_at - began_at
     if (observer := find_observer()) is not None:
-        observer.on_conflict(cluster, objects, conflict_oid, seconds)
+        observer.on_conflict(cluster, Conflict(objects, conflict_oid, has_resolver, seconds))
     previous = Attempt({}) if held is None else held.attempt
     earlier = _lost.get(contender, previous)
     before = earlier.objects.get(cluster, {})

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -26,7 +27,7 @@ from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.client.zodb.pickles import dumps
 from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.records import may_be_indexed, record_class
+from raftstorage.proto.records import RecordClass, may_be_indexed, record_class
 from raftstorage.proto.tids import Z64
 
 from ..blob_staging import PendingBlobs
@@ -237,11 +238,19 @@ class ActiveTransaction:
         """Like `list_existing_objects`, but only the objects on which a retry could lose a conflict."""
         objects = self.list_existing_objects()
         for oid in objects.keys() - self._checks.keys() - {self.conflict_oid or b""}:
-            data = self.records[oid].data
-            found = record_class(self.storage._crs_untransform_record_data(data)) if data else None
-            if found is not None and found.module in SELF_RESOLVING_MODULES:
+            if (found := self._find_class(oid)) is not None and found.module in SELF_RESOLVING_MODULES:
                 del objects[oid]
         return objects
+
+    def has_resolver(self, oid: bytes) -> bool:
+        """Return whether the transaction writes `oid`, and its class can merge. This imports no module."""
+        if oid not in self.records or (found := self._find_class(oid)) is None:
+            return False
+        return hasattr(getattr(sys.modules.get(found.module), found.name, None), "_p_resolveConflict")
+
+    def _find_class(self, oid: bytes) -> RecordClass | None:
+        data = self.records[oid].data
+        return record_class(self.storage._crs_untransform_record_data(data)) if data else None
 
     def discard(self, oids: Iterable[bytes]) -> None:
         self.conflict_oid = None  # the caller is handling the conflict

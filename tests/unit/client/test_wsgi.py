@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import transaction
 import ZODB
+from BTrees.OOBTree import OOBTree
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
 from raftstorage.client.cluster.catalog import Catalog
@@ -28,18 +29,27 @@ def nodes(tmp_path_factory):
         yield nodes
 
 
+class Picky(PersistentMapping):
+    """An application's class with a resolver, which refuses these conflicts."""
+
+    def _p_resolveConflict(self, old, committed, new):
+        raise ConflictError
+
+
 class Site:
     """An application that retries as Zope does, behind the middleware."""
 
     def __init__(self, nodes, db, rival):
         self._nodes, self.db, self._rival = nodes, db, rival
         self.middleware = ReservationMiddleware(self._publish)
-        self.before_retry = lambda: None
+        self.before_first_attempt = self.before_retry = lambda: None
         self.reserved_keys = []  # for each attempt of all requests
         with db.transaction() as connection:
             connection.root().update({key: PersistentMapping(n=0) for key in "abc"})
+            connection.root().update(p=Picky(n=0), t=OOBTree({"n": 0}))
 
     def _publish(self, environ, start_response):
+        self.before_first_attempt()
         for attempt in range(environ["attempts"]):
             with contextlib.suppress(ConflictError):
                 with self.db.transaction() as connection:
@@ -61,7 +71,7 @@ class Site:
     def _list_reserved(self, root):
         held = reservations._held.get(threading.current_thread())
         oids = {} if held is None else held.objects[self.db.storage.cluster]
-        return "".join(key for key in "abc" if root[key]._p_oid in oids)
+        return "".join(key for key in "abcpt" if root[key]._p_oid in oids)
 
     def _interfere(self, key):
         with self._rival.transaction() as connection:
@@ -136,6 +146,45 @@ def test_a_first_attempt_reserves_only_what_could_not_be_merged(site, earlier, e
             assert set(site.reserved_keys[-1]) >= {*writes, *checks}, "a retry reserves everything"
     site.request(writes="abc")
     assert site.reserved_keys[-1] == expected
+
+
+@pytest.mark.parametrize("key", ["t", "p"], ids=["BTree", "own resolver"])
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        pytest.param("x---", "----", id="one failed merge"),
+        pytest.param("x-x-x-", "------", id="failures that are not in a row"),
+        pytest.param("xx----", "--RR--", id="two in a row, and then it merges again"),
+        pytest.param("xx--x--x-", "--RR-RR-R", id="a merge that always fails"),
+        pytest.param("xx-x----", "--RRRR--", id="a loss in spite of the reservation"),
+    ],
+)
+def test_an_object_that_can_merge_is_reserved_only_while_it_fails(site, monkeypatch, key, losses, expected):
+    """Each character is a request: x loses its first attempt, and R reserves before its first attempt."""
+    monkeypatch.setattr(wsgi, "MAX_MERGEABLE_TURNS", 2)
+    monkeypatch.setattr(wsgi, "MIN_QUEUED_SECONDS", 0)  # queueing must not prolong the turns
+    reserved = [site.request(writes=key, conflicts=each == "x")[0] for each in losses]
+    assert "".join("R" if each else "-" for each in reserved) == expected
+
+
+def test_an_object_that_cannot_merge_stays_reserved_beside_one_that_can(site, monkeypatch):
+    monkeypatch.setattr(wsgi, "MAX_MERGEABLE_TURNS", 2)
+    for loses in "att":
+        site.request(writes="at", loses=loses, conflicts=1)
+    for _ in range(4):
+        site.request(writes="at")
+    assert site.reserved_keys[-4:] == ["at", "at", "a", "a"]
+
+
+def test_losses_of_simultaneous_requests_are_not_in_a_row(site):
+    def lose_in_another_thread():
+        site.before_first_attempt = lambda: None
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(site.request, writes="t", conflicts=1).result()
+
+    site.before_first_attempt = lose_in_another_thread
+    site.request(writes="t", conflicts=1)
+    assert site.request(writes="t") == [False]
 
 
 def test_a_get_reserves_only_for_its_retries(site):
