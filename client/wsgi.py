@@ -61,7 +61,7 @@ def _choose_turns(conflict: Conflict, is_repeated: bool) -> float:
 
     If the class cannot merge, each wait for the object has avoided a conflict, so the reservations need no limit.
     Otherwise a wait proves nothing: a bucket that every request writes fails to merge only now and then, as when
-    it splits. Such an object is reserved only if it fails again at once, and only for a while.
+    it splits. Such an object is reserved only if the next request fails on it too, and only for a while.
     """
     if not conflict.has_resolver:
         return math.inf
