@@ -11,7 +11,9 @@ import sys
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from functools import cache
+from inspect import getattr_static
 from itertools import chain, islice
+from operator import attrgetter
 from typing import Any, Protocol
 
 from raftstorage.client.cache import RecordCache
@@ -246,7 +248,11 @@ class ActiveTransaction:
         """Return whether the transaction writes `oid`, and its class can merge. This imports no module."""
         if oid not in self.records or (found := self._find_class(oid)) is None:
             return False
-        return hasattr(getattr(sys.modules.get(found.module), found.name, None), "_p_resolveConflict")
+        try:
+            cls = attrgetter(found.name)(sys.modules[found.module])  # the name of a nested class has dots
+        except Exception:  # a module's `__getattr__` may raise anything, which must not replace the ConflictError
+            return False
+        return getattr_static(cls, "_p_resolveConflict", None) is not None  # bypasses a metaclass's `__getattr__`
 
     def _find_class(self, oid: bytes) -> RecordClass | None:
         data = self.records[oid].data

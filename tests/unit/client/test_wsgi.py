@@ -2,8 +2,12 @@
 
 import contextlib
 import itertools
+import pickle
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 import transaction
@@ -14,6 +18,7 @@ from raftstorage.client import ClientStorage, ReservationMiddleware, wsgi
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit import reservations
 from raftstorage.client.storage.commit.reservations import holds_reservation
+from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 
 from tests.unit.node.databases import start_nodes
@@ -34,6 +39,22 @@ class Picky(PersistentMapping):
 
     def _p_resolveConflict(self, old, committed, new):
         raise ConflictError
+
+
+class Registry(type(PersistentMapping)):
+    """A metaclass that raises KeyError instead of AttributeError."""
+
+    def __getattr__(cls, name):
+        raise (KeyError if name.startswith("_p_") else AttributeError)(name)
+
+
+class Registered(PersistentMapping, metaclass=Registry):
+    pass
+
+
+class Outer:
+    class Nested(Picky):
+        pass
 
 
 class Site:
@@ -185,6 +206,43 @@ def test_losses_of_simultaneous_requests_are_not_in_a_row(site):
     site.before_first_attempt = lose_in_another_thread
     site.request(writes="t", conflicts=1)
     assert site.request(writes="t") == [False]
+
+
+@pytest.mark.parametrize(
+    ("pickled_class", "expected"),
+    [
+        pytest.param(pickle.dumps(PersistentMapping, 3), False, id="no resolver"),
+        pytest.param(pickle.dumps(Picky, 3), True, id="own resolver"),
+        pytest.param(pickle.dumps(Outer.Nested, 3), True, id="nested class"),
+        pytest.param(pickle.dumps(Registered, 3), False, id="metaclass that raises"),
+        pytest.param(b"\x80\x03clazy_module\nMissing\n.", False, id="module that raises"),
+        pytest.param(b"\x80\x03cmissing_module\nMissing\n.", False, id="missing module"),
+        pytest.param(b"junk", False, id="unreadable record"),
+    ],
+)
+def test_a_conflict_is_raised_and_recorded_for_any_class(site, monkeypatch, pickled_class, expected):
+    def import_lazily(name):
+        raise (AttributeError if name.startswith("__") else ImportError)(name)
+
+    monkeypatch.setitem(sys.modules, "lazy_module", module := ModuleType("lazy_module"))
+    module.__getattr__ = import_lazily
+    storage, mock_observer = site.db.storage, Mock()
+    oid = storage.new_oid()
+
+    def store(serial):
+        storage.tpc_begin(metadata := TransactionMetaData())
+        try:
+            storage.store(oid, serial, pickled_class + pickle.dumps({}, 3), "", metadata)
+            storage.tpc_vote(metadata)
+            return storage.tpc_finish(metadata)
+        finally:
+            storage.tpc_abort(metadata)
+
+    store(stale := store(None))
+    with reservations.observe_request(mock_observer, None), pytest.raises(ConflictError):
+        store(stale)
+    _, conflict = mock_observer.on_conflict.call_args.args
+    assert (conflict.oid, conflict.has_resolver) == (oid, expected)
 
 
 def test_a_get_reserves_only_for_its_retries(site):
