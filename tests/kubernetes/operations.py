@@ -33,7 +33,8 @@ for suffix in ("", "-write", "-read"):
         connection.root()["greeting"] = connection.root()["greeting"]
 print(db.open().root()["greeting"])
 """
-    assert "hello" in objects.run_pod(objects.application_pod(script, "checks-tls"))
+    objects.renew_certificates("--databases 1")
+    assert "hello" in objects.run_pod(objects.application_pod(script, "1-writer-tls"))
 
 
 def check_dns_cache(objects: Release) -> None:
