@@ -19,8 +19,8 @@ from .storage.commit.reservations import Attempt, Conflict, Objects, observe_req
 CONTENTION_SECONDS = 10.0
 #: A request that has waited this long for a reservation has queued.
 MIN_QUEUED_SECONDS = 0.05
-#: This many requests reserve an object whose class can merge, before one request tests whether it merges again.
-MAX_MERGEABLE_TURNS = 16
+#: If an object's class can merge, one request in this many does not reserve it, to test whether it merges.
+TEST_INTERVAL_REQUESTS = 16
 #: The number of kinds that are remembered, and the length of the view name that distinguishes them.
 MAX_KINDS, MAX_VIEW_CHARS = 64, 100
 #: Requests with these methods never reserve before their first attempt.
@@ -37,8 +37,9 @@ Target = tuple[Cluster, bytes]
 class _Contention(NamedTuple):
     """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them.
 
-    `turns` has the number of further requests that reserve each object. At 0, the next request runs without the
-    object's reservation, and its outcome decides whether the object is reserved or forgotten.
+    `turns` counts down to the request that tests each object: it runs without the object's reservation, and the
+    object is forgotten unless the request loses on it. At 1, only the next request is a test. At 0, the object has
+    been lost only once, and every request is a test.
     """
 
     turns: Mapping[Target, float]
@@ -50,22 +51,22 @@ class _Contention(NamedTuple):
         """Return what a request reserves before its first attempt, or None."""
         objects: dict[Cluster, dict[bytes, bool]] = {}
         for (cluster, oid), turns in self.turns.items():
-            if turns:
+            if turns > 1:
                 objects.setdefault(cluster, {})[oid] = True
         # The duration of another request sizes the hold, but does not show that this request is slow too.
         return Attempt(objects, longest_seconds=self.attempt_seconds) if objects else None
 
 
 def _choose_turns(conflict: Conflict, is_repeated: bool) -> float:
-    """Return how many requests reserve the object of a conflict.
+    """Return the number of requests until the next test of the object of a conflict.
 
-    If the class cannot merge, each wait for the object has avoided a conflict, so the reservations need no limit.
+    If the class cannot merge, each wait for the object has avoided a conflict, so no request needs to test it.
     Otherwise a wait proves nothing: a bucket that every request writes fails to merge only now and then, as when
-    it splits. Such an object is reserved only if the next request fails on it too, and only for a while.
+    it splits. Such an object is reserved only if a test fails on it too.
     """
     if not conflict.has_resolver:
         return math.inf
-    return MAX_MERGEABLE_TURNS if is_repeated else 0
+    return TEST_INTERVAL_REQUESTS if is_repeated else 0
 
 
 class _ContentionTable:
@@ -75,10 +76,21 @@ class _ContentionTable:
         self._lock = shared_lock()
         self._kinds: dict[Kind, _Contention] = {}  # in the order of their expiry
 
-    def find(self, kind: Kind) -> _Contention | None:
+    def _find(self, kind: Kind) -> _Contention | None:
         known = self._kinds.get(kind)
         is_valid = known is not None and time.monotonic() < known.expires_at and known.pid == os.getpid()
         return known if is_valid else None
+
+    def take_turn(self, kind: Kind) -> _Contention | None:
+        """Return what is known at the start of a request, and count the request."""
+        with self._lock:
+            if (known := self._find(kind)) is not None:
+                turns = {
+                    target: TEST_INTERVAL_REQUESTS if left == 1 else max(0, left - 1)
+                    for target, left in known.turns.items()
+                }
+                self._kinds[kind] = known._replace(turns=turns)
+            return known
 
     def record_conflict(self, kind: Kind, cluster: Cluster, conflict: Conflict, turns: float) -> None:
         """Add the object that could not be merged, and keep only the objects that the attempt wrote.
@@ -86,7 +98,7 @@ class _ContentionTable:
         Reserving the attempt's other objects would make requests queue whose changes can be merged.
         """
         with self._lock:
-            unmerged = {} if (known := self.find(kind)) is None else dict(known.turns)
+            unmerged = {} if (known := self._find(kind)) is None else dict(known.turns)
             unmerged[cluster, conflict.oid] = max(turns, unmerged.get((cluster, conflict.oid), 0))
             written = {
                 (database, oid): left
@@ -97,17 +109,17 @@ class _ContentionTable:
 
     def record_queueing(self, kind: Kind) -> None:
         with self._lock:
-            if (known := self.find(kind)) is not None:
+            if (known := self._find(kind)) is not None:
                 self._renew(kind, known.turns, known.attempt_seconds)
 
-    def record_outcome(self, kind: Kind, committed: Mapping[Cluster, Objects], used: Collection[Target]) -> None:
-        """Count a turn of each `used` object. Keep only the objects that the request has written."""
+    def record_outcome(self, kind: Kind, committed: Mapping[Cluster, Objects], passed: Collection[Target]) -> None:
+        """Keep only the objects that a request has written, except those that have `passed` its test."""
         with self._lock:
-            known = self.find(kind)
+            known = self._find(kind)
             turns = {
                 (cluster, oid): left
-                for (cluster, oid), before in ({} if known is None else known.turns).items()
-                if committed.get(cluster, {}).get(oid) and (left := before - ((cluster, oid) in used)) >= 0
+                for (cluster, oid), left in ({} if known is None else known.turns).items()
+                if committed.get(cluster, {}).get(oid) and (cluster, oid) not in passed
             }
             if known is not None and turns:
                 self._kinds[kind] = known._replace(turns=turns)
@@ -130,13 +142,13 @@ class _Request:
         self._table = table
         self._kind = kind
         # Requests that run together lose to the same commit. Only a request that began later shows a repetition.
-        self._known_at_start = frozenset(() if known is None else known.turns)
+        self._tested = set() if known is None else {target for target, left in known.turns.items() if left <= 1}
         self._lost: set[Target] = set()
         self._committed: dict[Cluster, Objects] = {}
 
     def on_conflict(self, cluster: Cluster, conflict: Conflict) -> None:
         self._lost.add(target := (cluster, conflict.oid))
-        turns = _choose_turns(conflict, is_repeated=target in self._known_at_start)
+        turns = _choose_turns(conflict, is_repeated=target in self._tested)
         self._table.record_conflict(self._kind, cluster, conflict, turns)
 
     def on_wait(self, seconds: float) -> None:
@@ -148,7 +160,7 @@ class _Request:
 
     def end(self) -> None:
         if self._committed or not self._lost:
-            self._table.record_outcome(self._kind, self._committed, self._known_at_start - self._lost)
+            self._table.record_outcome(self._kind, self._committed, self._tested - self._lost)
 
 
 class ReservationMiddleware:
@@ -174,7 +186,7 @@ class ReservationMiddleware:
                 return self._application(environ, start_response)
         view = _VIEW.search(environ.get("PATH_INFO", ""))
         kind = method[:MAX_VIEW_CHARS], "" if view is None else view[1][:MAX_VIEW_CHARS]
-        known = self._table.find(kind)
+        known = self._table.take_turn(kind)
         request, expected = _Request(self._table, kind, known), known and known.plan_first_attempt()
         try:
             with observe_request(request, expected):

@@ -177,19 +177,19 @@ def test_a_first_attempt_reserves_only_what_could_not_be_merged(site, earlier, e
         pytest.param("x-x-x-", "------", id="failures that are not in a row"),
         pytest.param("xx----", "--RR--", id="two in a row, and then it merges again"),
         pytest.param("xx--x--x-", "--RR-RR-R", id="a merge that always fails"),
-        pytest.param("xx-x----", "--RRRR--", id="a loss in spite of the reservation"),
+        pytest.param("xx-xx---", "--RR-RR-", id="a loss in spite of the reservation"),
     ],
 )
 def test_an_object_that_can_merge_is_reserved_only_while_it_fails(site, monkeypatch, key, losses, expected):
     """Each character is a request: x loses its first attempt, and R reserves before its first attempt."""
-    monkeypatch.setattr(wsgi, "MAX_MERGEABLE_TURNS", 2)
+    monkeypatch.setattr(wsgi, "TEST_INTERVAL_REQUESTS", 3)
     monkeypatch.setattr(wsgi, "MIN_QUEUED_SECONDS", 0)  # queueing must not prolong the turns
     reserved = [site.request(writes=key, conflicts=each == "x")[0] for each in losses]
     assert "".join("R" if each else "-" for each in reserved) == expected
 
 
 def test_an_object_that_cannot_merge_stays_reserved_beside_one_that_can(site, monkeypatch):
-    monkeypatch.setattr(wsgi, "MAX_MERGEABLE_TURNS", 2)
+    monkeypatch.setattr(wsgi, "TEST_INTERVAL_REQUESTS", 3)
     for loses in "att":
         site.request(writes="at", loses=loses, conflicts=1)
     for _ in range(4):
@@ -243,6 +243,21 @@ def test_a_conflict_is_raised_and_recorded_for_any_class(site, monkeypatch, pick
         store(stale)
     _, conflict = mock_observer.on_conflict.call_args.args
     assert (conflict.oid, conflict.has_resolver) == (oid, expected)
+
+
+def test_only_one_of_simultaneous_requests_tests_a_contended_object(site, monkeypatch):
+    monkeypatch.setattr(wsgi, "TEST_INTERVAL_REQUESTS", 3)
+    for conflicts in (1, 1, 0, 0):
+        site.request(writes="t", conflicts=conflicts)
+
+    def save_in_another_thread():
+        site.before_first_attempt = lambda: None
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(site.request, writes="t").result()
+
+    site.before_first_attempt = save_in_another_thread
+    site.request(writes="t")
+    assert site.reserved_keys[-2:] == ["t", ""]
 
 
 def test_a_get_reserves_only_for_its_retries(site):
