@@ -30,7 +30,7 @@ from . import dialing
 from .calls import configure_socket
 from .channels import Limits, dial_route, explain_failed_handshake, find_candidates, open_channel, open_relay
 from .client_calls import Channel, ClosedEarly, choose_error, is_tls_rejection
-from .dialing import CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
+from .dialing import CALL_OVERLAPS, CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
 from .errors import ConnectFailed, NotSent, WrongHostName, WrongNode, rpc_error
 from .grpcio_channels import GrpcioChannel, can_use_grpcio, open_grpcio_channel
 from .relay import Route
@@ -38,9 +38,6 @@ from .tls import Access, TlsError
 
 #: The end of the error for a member's address at which another node responds.
 WRONG_NODE = "leads to another node from here"
-#: A slow node gets at most three copies of a call. The second and the third start together, so that a round-robin
-#: proxy sends them to different backends. See `DOUBLING_OVERLAPS` for the notation.
-CALL_OVERLAPS = (1, 0)
 #: Connections overlap like calls. If no byte has arrived after 1.75 s, the node probably hangs, and four more
 #: attempts follow. If a load balancer chooses at random among three backends, all seven attempts reach the same
 #: backend in one of 2,187 dials.
@@ -173,7 +170,13 @@ async def open_admin_channel(
     Raises:
         grpc.aio.AioRpcError: All targets have failed. This is the error of the first target.
     """
-    limits = Limits(step_seconds, step_seconds, redial_seconds=0.0, overlaps=CONNECTION_OVERLAPS)
+    limits = Limits(
+        step_seconds,
+        step_seconds,
+        redial_seconds=0.0,
+        overlaps=CONNECTION_OVERLAPS,
+        relay_overlaps=CONNECTION_OVERLAPS,
+    )
     repeatable: list[Exception] = []
 
     async def connect(attempt: Attempt[str | Route, AdminChannel]) -> AdminChannel:

@@ -47,6 +47,9 @@ MIN_ATTEMPT_GAP_SECONDS = 0.01
 #: must be silent before another starts. With 0, that attempt starts together with the previous attempt. Doubling
 #: suits a caller that dials again if all attempts fail.
 DOUBLING_OVERLAPS = (1, 2, 4)
+#: The schedule of calls. A slow node gets at most three copies. The second and the third start together, so that a
+#: round-robin gRPC proxy sends them to different backends.
+CALL_OVERLAPS = (1, 0)
 #: How many attempts on one way may fail, and the pause after the first failure. The pause doubles, up to
 #: ATTEMPT_DELAY_SECONDS.
 MAX_FAILURES_PER_WAY, FAILURE_PAUSE_SECONDS = 4, 0.025

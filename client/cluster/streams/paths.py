@@ -10,13 +10,13 @@ from typing import Any, NamedTuple, Protocol
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.calls import EOF
-from raftstorage.proto.transport.dialing import Attempt, NoConnection, dial_first
+from raftstorage.proto.transport.dialing import CALL_OVERLAPS, Attempt, NoConnection, dial_first
 from raftstorage.proto.transport.relay import Route
 
 #: A ping that fills at least one packet in each direction, even a jumbo frame.
 FULL_SIZE_PING = pb.Ping(padding=bytes(9000))
-#: A proxy that speaks HTTP/2 answers for a hung backend until the Hello. This many Hellos overlap on one path.
-HELLOS_PER_TIMEOUT = 3
+#: A gRPC proxy answers for a hung backend until the Hello. Further Hellos overlap after this share of the timeout.
+HELLO_REDIAL_FRACTION = 1 / 3
 
 
 class Stream(Protocol):
@@ -87,14 +87,14 @@ class PathSearch:
     async def find(self, paths: Sequence[Path]) -> OpenSession | None:
         """Return the session on the first path that works, or None. Earlier paths are preferred."""
         try:
-            won = await dial_first(lambda: paths, self._attempt, self.failures)
+            won = await dial_first(lambda: paths, self._attempt, self.failures, overlaps=CALL_OVERLAPS)
         except NoConnection:
             return None
         return won.result._replace(resources=won.resources)
 
     async def _attempt(self, attempt: Attempt[Path, OpenSession]) -> OpenSession:
         attempt.start_nested_dial()
-        start_step = partial(attempt.start_step, self._timeout, self._timeout / HELLOS_PER_TIMEOUT)
+        start_step = partial(attempt.start_step, self._timeout, self._timeout * HELLO_REDIAL_FRACTION)
         return await self.open(attempt.way, attempt.resources, start_step)
 
     async def open(self, path: Path, resources: AsyncExitStack, start_step: Callable[[], None]) -> OpenSession:

@@ -7,9 +7,10 @@ The budgets follow from these rules:
    between rounds. For any other caller, the dialer makes four attempts.
 3. A node that has sent a byte gets at most three connections per dial, and three copies of each call.
 4. A relay is asked once per search for a member that refuses connections.
+5. Behind a gRPC proxy, a call reaches three backends before its time limit. A relay's calls share one connection.
 
 The nodes are real. The addresses that hang, or that close each connection like a load balancer without backends,
-are mocks.
+are mocks, and so is the proxy.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams.paths import PathSearch
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import relays
 from raftstorage.node.rpc.server import Server
@@ -31,8 +33,10 @@ from raftstorage.ops.admin import members
 from raftstorage.ops.admin.polling import query_cluster
 from raftstorage.ops.admin.verify import verify
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto import PROTOCOL_VERSION, storage_pb2
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport import channels, dialing
+from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
 from tests.support.certificates import Authority
@@ -205,3 +209,36 @@ def test_a_client_asks_each_relay_once_per_search_for_a_dead_member(tmp_path, tl
         with closing(ClientStorage(nodes.addresses, wait_timeout=LONG_TIMEOUT)):
             wait_for(lambda: counts["searches"] >= 3, "three searches")
     assert 1 <= counts["Relay"] <= 2 * counts["searches"]
+
+
+@pytest.mark.parametrize(("method", "connections"), [("Session", 3), ("Relay", 1)])
+def test_a_search_gets_past_two_calls_to_a_hung_backend(tmp_path, counts, monkeypatch, method, connections):
+    admit, hung = Server._admit, []
+
+    async def hang_twice(server, call, handler):
+        if call.headers[":path"].endswith(method) and len(hung) < 2:
+            hung.append(call)
+            await asyncio.Event().wait()
+        await admit(server, call, handler)
+
+    monkeypatch.delenv(TLS_VARIABLE)
+    with closing(Nodes(tmp_path, count=2)) as nodes:
+        nodes.wait_for_features()
+        monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 0.25)  # the schedule of production
+        monkeypatch.setattr(Server, "_admit", hang_twice)
+        address = nodes.members[1]
+        path = address if method == "Session" else Route(address, 2, nodes.members[2])
+        hello = storage_pb2.Hello(client_id="0" * 32, protocol_version=PROTOCOL_VERSION)
+        search = PathSearch(session.dial, lambda: hello, lambda: 1, session.HANDSHAKE_TIMEOUT_SECONDS)
+        port = int(address.rpartition(":")[2])
+        earlier = counts[port]
+
+        async def find():
+            found = await search.find([path])
+            assert found, search.failures
+            await found.resources.aclose()
+            return found.events[0].welcome.node_id
+
+        assert asyncio.run(find()) == (1 if method == "Session" else 2)
+        assert len(hung) == 2
+        assert counts[port] - earlier <= connections + 1  # a busy machine may overlap one TCP connection
