@@ -18,7 +18,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar
 
@@ -216,7 +216,7 @@ class Limits(NamedTuple):
     message_bytes: int = MAX_MESSAGE_BYTES
     redial_seconds: float = SESSION_REDIAL_SECONDS
     overlaps: Sequence[int] = DOUBLING_OVERLAPS
-    relay_overlaps: Sequence[int] = CALL_OVERLAPS  # of the calls that ask a relay, on one connection
+    relay_overlaps: Sequence[int] = CALL_OVERLAPS  # of the requests to a relay
 
 
 @asynccontextmanager
@@ -313,8 +313,10 @@ async def open_relay(
     """
 
     async def ask_relay(attempt: Attempt[Route, ClientCall]) -> ClientCall:
+        attempt.start_nested_dial()
+        opening = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
+        connection, endpoint = await attempt.resources.enter_async_context(opening)
         call = ClientCall(connection, endpoint, RELAY_METHOD, pb.RelayChunk.FromString)
-        attempt.resources.callback(call.cancel)
         attempt.start_step(limits.step_seconds, limits.redial_seconds)
         call.send(pb.RelayChunk(node_id=route.node_id).SerializeToString())
         try:
@@ -327,12 +329,9 @@ async def open_relay(
             raise (RelayRefused if details.startswith(RELAY_REFUSAL) else ConnectFailed)(details) from error
         return call
 
-    async with AsyncExitStack() as resources:
-        opening = _open_direct_connection(route.relay, access, limits._replace(message_bytes=MAX_MESSAGE_BYTES))
-        connection, endpoint = await resources.enter_async_context(opening)
-        # A gRPC proxy chooses a backend for each call, so overlapping calls need no connections of their own.
-        won = await dial_route(route, ask_relay, limits.relay_overlaps)
-        await resources.enter_async_context(won.resources)
+    # Each request has its own connection, because a TCP balancer may have chosen a relay that is cut off.
+    won = await dial_route(route, ask_relay, limits.relay_overlaps)
+    async with won.resources:
         try:
             near, far = socket.socketpair()
         except OSError as error:
@@ -340,7 +339,7 @@ async def open_relay(
         for each in (near, far):
             close_after_fork(each)
             each.setblocking(False)
-        resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, won.result)))
+        won.resources.push_async_callback(_stop_copying, asyncio.create_task(splice(far, won.result)))
         yield near, won.result
 
 

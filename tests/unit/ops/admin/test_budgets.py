@@ -7,7 +7,8 @@ The budgets follow from these rules:
    between rounds. For any other caller, the dialer makes four attempts.
 3. A node that has sent a byte gets at most three connections per dial, and three copies of each call.
 4. A relay is asked once per search for a member that refuses connections.
-5. Behind a gRPC proxy, a call reaches three backends before its time limit. A relay's calls share one connection.
+5. Within its time limit, a search sends a silent Hello or relay request on three connections. A gRPC proxy may
+   have chosen a hung backend, and a TCP balancer may have chosen a relay that is cut off.
 
 The nodes are real. The addresses that hang, or that close each connection like a load balancer without backends,
 are mocks, and so is the proxy.
@@ -211,13 +212,13 @@ def test_a_client_asks_each_relay_once_per_search_for_a_dead_member(tmp_path, tl
     assert 1 <= counts["Relay"] <= 2 * counts["searches"]
 
 
-@pytest.mark.parametrize(("method", "connections"), [("Session", 3), ("Relay", 1)])
-def test_a_search_gets_past_two_calls_to_a_hung_backend(tmp_path, counts, monkeypatch, method, connections):
-    admit, hung = Server._admit, []
+@pytest.mark.parametrize("method", ["Session", "Relay"])
+def test_a_search_gets_past_two_connections_to_a_silent_backend(tmp_path, counts, monkeypatch, method):
+    admit, hung = Server._admit, set()
 
     async def hang_twice(server, call, handler):
-        if call.headers[":path"].endswith(method) and len(hung) < 2:
-            hung.append(call)
+        if call.headers[":path"].endswith(method) and (len(hung) < 2 or call.connection in hung):
+            hung.add(call.connection)
             await asyncio.Event().wait()
         await admit(server, call, handler)
 
@@ -230,8 +231,6 @@ def test_a_search_gets_past_two_calls_to_a_hung_backend(tmp_path, counts, monkey
         path = address if method == "Session" else Route(address, 2, nodes.members[2])
         hello = storage_pb2.Hello(client_id="0" * 32, protocol_version=PROTOCOL_VERSION)
         search = PathSearch(session.dial, lambda: hello, lambda: 1, session.HANDSHAKE_TIMEOUT_SECONDS)
-        port = int(address.rpartition(":")[2])
-        earlier = counts[port]
 
         async def find():
             found = await search.find([path])
@@ -241,4 +240,4 @@ def test_a_search_gets_past_two_calls_to_a_hung_backend(tmp_path, counts, monkey
 
         assert asyncio.run(find()) == (1 if method == "Session" else 2)
         assert len(hung) == 2
-        assert counts[port] - earlier <= connections + 1  # a busy machine may overlap one TCP connection
+        assert counts[method] == 3
