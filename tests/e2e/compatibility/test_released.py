@@ -32,6 +32,8 @@ SAMPLED_RELEASES = pytest.mark.parametrize(
     "release",
     [pytest.param(each, marks=() if each in (OLDEST, PREVIOUS) else pytest.mark.thorough) for each in releases()],
 )
+#: The releases with backups whose embedded directories do not record enough to be recognized as copies.
+WITHOUT_COPY_DETECTION = ("19415dc", "2beb8218", "5cdf5d03", "ae4fd585")
 #: Runs under an earlier release, and fills a persistent cache.
 WRITER = """
 import sys, ZODB, raftstorage.client
@@ -136,6 +138,8 @@ def test_a_stored_backup_is_verified_continued_and_restored(release, tmp_path, i
     import_from(DATA)
     directory, backup = (unpack(release, name, tmp_path) for name in ("library", "backup"))
     before_edit = json.loads((DATA / release / "library.json").read_text())["moment"]
+    if release not in WITHOUT_COPY_DETECTION:
+        adopt_backup(str(backup), "--from", f"embedded:{directory}")
     for command in (
         ["backup", "verify", str(backup)],
         ["backup", str(backup), "--from", f"embedded:{directory}"],
