@@ -230,7 +230,8 @@ class Lab(ExitStack):
             "scrape_configs": jobs,
         }
         (self.directory / "prometheus.yml").write_text(json.dumps(settings))
-        self.hosts.spawn("prometheus", OPERATOR, self.prometheus, "--config.file=prometheus.yml")
+        storage = "--storage.tsdb.path=prometheus-data"  # Debian's default is a directory of the whole machine
+        self.hosts.spawn("prometheus", OPERATOR, self.prometheus, "--config.file=prometheus.yml", storage)
 
     # ---- commands and programs ----
 
