@@ -25,7 +25,8 @@ from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMem
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
 from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.transport.tls import Access
-from raftstorage.proto.util.event_loop import run_coroutine
+
+from .loop import run_coroutine
 
 if TYPE_CHECKING:
     from .cluster import Cluster

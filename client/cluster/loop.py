@@ -16,12 +16,13 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftstorage.client.errors import ClientDisconnected, ThreadsReplaced
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.util.event_loop import InlineEventLoop, new_event_loop
+from raftstorage.proto.util.event_loop import InlineEventLoop, call_outside_loop, new_event_loop
 from raftstorage.proto.util.threads import (
     GeventKeepAlive,
     Thread,
@@ -273,6 +274,33 @@ def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None, ru
     Raises TimeoutError after `timeout` seconds, without cancelling the coroutine.
     """
     waiter: Waiter[T] = Waiter()
+    _cancel = _start_task(work, waiter, shared_loop(runs_inline))  # keeps the task alive during the wait
+    return waiter.wait(timeout)
+
+
+def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
+    """Run `work`, and return its result. Any thread or greenlet may call this. An interrupt cancels `work`.
+
+    Each call normally has its own event loop. Under gevent, all calls use the shared loop: greenlets cannot each
+    run a loop, and several loop threads would hang on the locks of asyncio and importlib, which are then gevent's.
+    """
+    if not is_gevent_patched():
+        return call_outside_loop(lambda: asyncio.run(work))
+    waiter: Waiter[T] = Waiter()
+    with ExitStack() as cleanup:
+        cleanup.callback(LoopRef().release)
+        cleanup.callback(_start_task(work, waiter, shared_loop()))
+        return waiter.wait(None)
+
+
+def _start_task(
+    work: Coroutine[Any, Any, T], waiter: Waiter[T], loop: asyncio.AbstractEventLoop
+) -> Callable[[], object]:
+    """Start `work` on `loop` from another thread, and return a function that cancels it.
+
+    The caller must keep that function while it waits, because a loop holds only weak references to its tasks.
+    """
+    tasks: list[asyncio.Task[None]] = []
 
     async def run() -> None:
         try:
@@ -280,10 +308,9 @@ def await_in_loop(work: Coroutine[Any, Any, T], timeout: float | None = None, ru
         except BaseException as error:
             waiter.set_error(error)
 
-    loop = shared_loop(runs_inline)
-    tasks: list[asyncio.Task[None]] = []  # the loop holds only weak references to tasks
     loop.call_soon_threadsafe(lambda: tasks.append(loop.create_task(run())))
-    return waiter.wait(timeout)
+    # The second `call_soon` lets a new task take its first step, without which `work` would never be awaited.
+    return lambda: loop.call_soon_threadsafe(lambda: loop.call_soon(tasks[0].cancel))
 
 
 def _reset_after_fork() -> None:

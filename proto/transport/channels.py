@@ -11,6 +11,7 @@ channels; see `admin_channels.py`.
 from __future__ import annotations
 
 import asyncio
+import encodings.idna  # noqa: F401 - getaddrinfo would import it in a native thread; see `threads.py`
 import math
 import os
 import socket

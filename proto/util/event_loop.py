@@ -11,12 +11,11 @@ import contextvars
 import selectors
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
-from typing import Any, TypeVar, TypeVarTuple, Unpack
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar, TypeVarTuple, Unpack
 
-from .threads import GeventKeepAlive, get_unpatched, is_gevent_patched, native_lock, shared_future, start_thread
+from .threads import get_unpatched, is_gevent_patched, native_lock
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -199,22 +198,3 @@ def call_outside_loop(function: Callable[[], T]) -> T:
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(function).result()
     return function()
-
-
-def run_coroutine(work: Coroutine[Any, Any, T]) -> T:
-    """Run `work` on a new event loop, and return its result. Any thread or greenlet may call this."""
-    if not is_gevent_patched():
-        return call_outside_loop(lambda: asyncio.run(work))
-    result: Future[T] = shared_future()
-
-    def run() -> None:
-        try:
-            with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                result.set_result(runner.run(work))
-        except BaseException as error:
-            result.set_exception(error)
-
-    # Greenlets share their thread's running loop, so each call needs a thread of its own.
-    with closing(GeventKeepAlive()):
-        start_thread(run, "raftstorage-coroutine")
-        return result.result()

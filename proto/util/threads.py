@@ -4,6 +4,9 @@ Event loops and blocking work need native threads. gevent's events work across n
 not: if a native thread acquires one twice while a greenlet or another thread is waiting, the second release wakes
 nobody. Use `shared_lock` and `shared_future` for state that a thread from `start_thread` shares with other
 threads. Without gevent, these functions return the standard library's objects.
+
+The locks of importlib and asyncio are gevent's too. So a native thread must not import a module, and a caller must
+not start a loop thread of its own.
 """
 
 from __future__ import annotations

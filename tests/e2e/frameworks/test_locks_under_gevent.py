@@ -10,22 +10,28 @@ from pathlib import Path
 import pytest
 from raftstorage.ops.local import LocalCluster
 
-#: Prints each place where one of this package's native threads takes a gevent lock.
-LOCKS = """
+#: Prints each place where one of this package's native threads takes a gevent lock, or imports a module.
+WATCH = """
 from gevent import monkey
 monkey.patch_all()
 import os, sys, traceback, gevent.thread, ZODB, ZODB.blob
 from pathlib import Path
 from raftstorage.proto.util import threads
 
+if "asyncio" in sys.argv:
+    sys.modules["uvloop"] = None
+FILES = (str(Path(threads.__file__).parents[2]), "/concurrent/futures/", "importlib._bootstrap")
+
 def acquire(lock, *args, acquire=gevent.thread.LockType.acquire, **more):
     if threads.is_native_thread():
-        by = next(each for each in traceback.extract_stack()[-2::-1] if not each.filename.endswith("threading.py"))
-        if Path(threads.__file__).parents[2] in Path(by.filename).parents or "/concurrent/futures/" in by.filename:
-            print(by)
+        stack = [each for each in traceback.extract_stack()[:-1] if not each.filename.endswith("threading.py")]
+        if any(name in stack[-1].filename for name in FILES):
+            print(stack)
     return acquire(lock, *args, **more)
 
 gevent.thread.LockType.acquire = acquire
+"""
+STORAGE = """
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 
@@ -40,17 +46,33 @@ first.pack()
 first.close()
 second.close()
 """
+#: Concurrent calls must share one loop thread, because all loops take asyncio's process-wide lock.
+CATALOG = """
+import asyncio
+from raftstorage.client.cluster.catalog import Catalog
+
+loops, call = set(), Catalog._call_any_node
+async def record_loop(*args, **more):
+    loops.add(asyncio.get_running_loop())
+    return await call(*args, **more)
+
+Catalog._call_any_node = record_loop
+catalog = Catalog(sys.argv[1])
+gevent.joinall([gevent.spawn(catalog.create, name) for name in "abc"], raise_error=True)
+print(len(catalog.list().databases), len(loops))
+"""
+USES = {"cluster": (STORAGE, "100 3\n"), "directory": (STORAGE, "100 3\n"), "catalog": (CATALOG, "4 1\n")}
 
 
-@pytest.mark.parametrize("where", ["cluster", "directory"])
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
+@pytest.mark.parametrize("use", USES)
 def test_no_native_thread_takes_a_gevent_lock(
-    start_cluster: Callable[..., LocalCluster], disk_directory: Path, where: str
+    start_cluster: Callable[..., LocalCluster], disk_directory: Path, use: str, loop: str
 ) -> None:
     db_address = f"embedded:{disk_directory}/data"
-    if where == "cluster":
-        db_address = start_cluster(nodes=1).addresses.replace(
-            "127.0.0.1", "localhost"
-        )  # name resolution uses a thread
-    command = [sys.executable, "-c", LOCKS, db_address, str(disk_directory / "blobs")]
+    if use != "directory":  # a host name is resolved in a further thread
+        db_address = start_cluster(nodes=1).addresses.replace("127.0.0.1", "localhost")
+    script, expected = USES[use]
+    command = [sys.executable, "-c", WATCH + script, db_address, str(disk_directory / "blobs"), loop]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert (done.returncode, done.stdout) == (0, "100 3\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, expected), done.stderr

@@ -121,6 +121,37 @@ gevent.idle()
 in_thread(lock.release)
 print(waiting.get(timeout=20), lock.locked())
 """
+#: Greenlets are interrupted before and after their coroutines have started.
+INTERRUPTED = """
+from gevent import monkey
+monkey.patch_all()
+import asyncio, gevent
+from raftstorage.client.cluster import loop
+from raftstorage.proto.util import threads
+
+loop.SHUTDOWN_TIMEOUT_SECONDS = 1000  # a coroutine that is left running now blocks the test
+cancelled, gate = [], threads.native_queue()
+
+async def wait_forever():
+    try:
+        await asyncio.Event().wait()
+    except asyncio.CancelledError:
+        cancelled.append(True)
+        raise
+
+for has_started in (False, True):
+    ref = loop.LoopRef()
+    if not has_started:
+        loop.shared_loop().call_soon_threadsafe(gate.get)
+    caller = gevent.spawn(loop.run_coroutine, wait_forever())
+    gevent.idle()
+    if has_started:
+        loop.run_coroutine(asyncio.sleep(0))
+    caller.kill()
+    gate.put(None)
+    ref.release()
+print(cancelled)
+"""
 EVENTLET = """
 import sys, warnings
 warnings.simplefilter("ignore")
@@ -148,6 +179,11 @@ def test_gevent_greenlets_do_not_block_each_other_while_waiting_for_the_cluster(
 def test_a_greenlet_gets_a_lock_that_a_real_thread_has_taken_twice() -> None:
     done = subprocess.run([sys.executable, "-c", TWICE], capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, "True False False False\nTrue True\n"), done.stderr
+
+
+def test_killing_a_greenlet_cancels_its_coroutine() -> None:
+    done = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "[True, True]\n", "")
 
 
 def test_host_names_resolve_under_gevent() -> None:
