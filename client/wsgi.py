@@ -34,15 +34,48 @@ Kind = tuple[str, str]
 Target = tuple[Cluster, bytes]
 
 
-class _Contention(NamedTuple):
-    """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them.
+class _Schedule(NamedTuple):
+    """Which requests reserve an object before their first attempt. A greater schedule reserves more.
 
-    `turns` counts down to the request that tests each object: it runs without the object's reservation, and the
-    object is forgotten unless the request loses on it. At 1, only the next request is a test. At 0, the object has
-    been lost only once, and every request is a test.
+    A request that runs without the object's reservation is a *test*. The object is forgotten unless the test loses
+    on it.
     """
 
-    turns: Mapping[Target, float]
+    #: False while a class that can merge has failed to merge the object only once. Every request is then a test.
+    is_confirmed: bool
+    requests_until_test: float
+
+    @property
+    def is_test(self) -> bool:
+        """Whether the next request is a test."""
+        return not self.requests_until_test
+
+    def advance(self) -> _Schedule:
+        """Return the schedule after one more request."""
+        if not self.is_confirmed:
+            return self
+        remaining = TEST_INTERVAL_REQUESTS if self.is_test else self.requests_until_test
+        return self._replace(requests_until_test=remaining - 1)
+
+
+def _choose_schedule(conflict: Conflict, is_repeated: bool) -> _Schedule:
+    """Return the schedule for the object of a conflict.
+
+    If the class cannot merge, each wait for the object has avoided a conflict, so no request needs to test it.
+    Otherwise a wait proves nothing: a bucket that every request writes fails to merge only now and then, as when
+    it splits. Such an object is reserved only if a test fails on it too.
+    """
+    if not conflict.has_resolver:
+        return _Schedule(is_confirmed=True, requests_until_test=math.inf)
+    if is_repeated:
+        return _Schedule(is_confirmed=True, requests_until_test=TEST_INTERVAL_REQUESTS - 1)
+    return _Schedule(is_confirmed=False, requests_until_test=0)
+
+
+class _Contention(NamedTuple):
+    """The objects that requests of one kind could not merge, and still write. Only process `pid` can use them."""
+
+    schedules: Mapping[Target, _Schedule]
     attempt_seconds: float
     expires_at: float
     pid: int
@@ -50,23 +83,11 @@ class _Contention(NamedTuple):
     def plan_first_attempt(self) -> Attempt | None:
         """Return what a request reserves before its first attempt, or None."""
         objects: dict[Cluster, dict[bytes, bool]] = {}
-        for (cluster, oid), turns in self.turns.items():
-            if turns > 1:
+        for (cluster, oid), schedule in self.schedules.items():
+            if not schedule.is_test:
                 objects.setdefault(cluster, {})[oid] = True
         # The duration of another request sizes the hold, but does not show that this request is slow too.
         return Attempt(objects, longest_seconds=self.attempt_seconds) if objects else None
-
-
-def _choose_turns(conflict: Conflict, is_repeated: bool) -> float:
-    """Return the number of requests until the next test of the object of a conflict.
-
-    If the class cannot merge, each wait for the object has avoided a conflict, so no request needs to test it.
-    Otherwise a wait proves nothing: a bucket that every request writes fails to merge only now and then, as when
-    it splits. Such an object is reserved only if a test fails on it too.
-    """
-    if not conflict.has_resolver:
-        return math.inf
-    return TEST_INTERVAL_REQUESTS if is_repeated else 0
 
 
 class _ContentionTable:
@@ -85,24 +106,21 @@ class _ContentionTable:
         """Return what is known at the start of a request, and count the request."""
         with self._lock:
             if (known := self._find(kind)) is not None:
-                turns = {
-                    target: TEST_INTERVAL_REQUESTS if left == 1 else max(0, left - 1)
-                    for target, left in known.turns.items()
-                }
-                self._kinds[kind] = known._replace(turns=turns)
+                schedules = {target: schedule.advance() for target, schedule in known.schedules.items()}
+                self._kinds[kind] = known._replace(schedules=schedules)
             return known
 
-    def record_conflict(self, kind: Kind, cluster: Cluster, conflict: Conflict, turns: float) -> None:
+    def record_conflict(self, kind: Kind, cluster: Cluster, conflict: Conflict, schedule: _Schedule) -> None:
         """Add the object that could not be merged, and keep only the objects that the attempt wrote.
 
         Reserving the attempt's other objects would make requests queue whose changes can be merged.
         """
         with self._lock:
-            unmerged = {} if (known := self._find(kind)) is None else dict(known.turns)
-            unmerged[cluster, conflict.oid] = max(turns, unmerged.get((cluster, conflict.oid), 0))
+            unmerged = {} if (known := self._find(kind)) is None else dict(known.schedules)
+            unmerged[cluster, conflict.oid] = max(schedule, unmerged.get((cluster, conflict.oid), schedule))
             written = {
-                (database, oid): left
-                for (database, oid), left in unmerged.items()
+                (database, oid): each
+                for (database, oid), each in unmerged.items()
                 if database is not cluster or conflict.objects.get(oid)
             }
             self._renew(kind, written, conflict.attempt_seconds)
@@ -110,27 +128,27 @@ class _ContentionTable:
     def record_queueing(self, kind: Kind) -> None:
         with self._lock:
             if (known := self._find(kind)) is not None:
-                self._renew(kind, known.turns, known.attempt_seconds)
+                self._renew(kind, known.schedules, known.attempt_seconds)
 
     def record_outcome(self, kind: Kind, committed: Mapping[Cluster, Objects], passed: Collection[Target]) -> None:
         """Keep only the objects that a request has written, except those that have `passed` its test."""
         with self._lock:
             known = self._find(kind)
-            turns = {
-                (cluster, oid): left
-                for (cluster, oid), left in ({} if known is None else known.turns).items()
+            schedules = {
+                (cluster, oid): each
+                for (cluster, oid), each in ({} if known is None else known.schedules).items()
                 if committed.get(cluster, {}).get(oid) and (cluster, oid) not in passed
             }
-            if known is not None and turns:
-                self._kinds[kind] = known._replace(turns=turns)
+            if known is not None and schedules:
+                self._kinds[kind] = known._replace(schedules=schedules)
             else:
                 self._kinds.pop(kind, None)
 
-    def _renew(self, kind: Kind, turns: Mapping[Target, float], attempt_seconds: float) -> None:
+    def _renew(self, kind: Kind, schedules: Mapping[Target, _Schedule], attempt_seconds: float) -> None:
         self._kinds.pop(kind, None)
-        if turns:
+        if schedules:
             expires_at = time.monotonic() + CONTENTION_SECONDS
-            self._kinds[kind] = _Contention(turns, attempt_seconds, expires_at, os.getpid())
+            self._kinds[kind] = _Contention(schedules, attempt_seconds, expires_at, os.getpid())
         if len(self._kinds) > MAX_KINDS:
             del self._kinds[next(iter(self._kinds))]
 
@@ -142,14 +160,15 @@ class _Request:
         self._table = table
         self._kind = kind
         # Requests that run together lose to the same commit. Only a request that began later shows a repetition.
-        self._tested = set() if known is None else {target for target, left in known.turns.items() if left <= 1}
+        schedules = {} if known is None else known.schedules
+        self._tested = {target for target, schedule in schedules.items() if schedule.is_test}
         self._lost: set[Target] = set()
         self._committed: dict[Cluster, Objects] = {}
 
     def on_conflict(self, cluster: Cluster, conflict: Conflict) -> None:
         self._lost.add(target := (cluster, conflict.oid))
-        turns = _choose_turns(conflict, is_repeated=target in self._tested)
-        self._table.record_conflict(self._kind, cluster, conflict, turns)
+        schedule = _choose_schedule(conflict, is_repeated=target in self._tested)
+        self._table.record_conflict(self._kind, cluster, conflict, schedule)
 
     def on_wait(self, seconds: float) -> None:
         if seconds >= MIN_QUEUED_SECONDS:
