@@ -93,7 +93,7 @@ def sweeps_named_databases() -> AbstractContextManager[object]:
 MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     marks_before_upload: (0, "is not in the store"),
     sweeps_the_current_epoch: (11, "visible blob"),
-    does_not_fence: (43, "visible blob"),
+    does_not_fence: (77, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
     does_not_read_back: (5, "is corrupt"),
