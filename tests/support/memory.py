@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 
 def read_memory_field(pid: int | str, field: str) -> int:
@@ -24,3 +27,13 @@ class PeakMemoryMeter:
 
     def peak_growth(self) -> int:
         return read_memory_field(self._pid, "VmHWM") - self._before
+
+
+def measure_in_new_process(measure: Callable[..., int], *calls: tuple[Any, ...]) -> list[int]:
+    """Call `measure` with each tuple of arguments, in one new process, and return the results.
+
+    Use this for a tight limit. tracemalloc counts the allocations of every thread, including the threads that
+    other tests have started in a pytest worker.
+    """
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        return pool.starmap(measure, calls, chunksize=1)

@@ -6,6 +6,8 @@ import tracemalloc
 import pytest
 from raftstorage.ops.oid_map import OidMap
 
+from tests.support.memory import measure_in_new_process
+
 
 def test_it_matches_a_dict(seed):
     generator, found, expected = random.Random(seed), OidMap(), {}
@@ -19,13 +21,19 @@ def test_it_matches_a_dict(seed):
         assert list(found.entries()) == sorted(expected.items())
 
 
-@pytest.mark.parametrize("step", [1, 50])
-def test_an_entry_takes_less_than_20_bytes(step):
-    count, found = 20_000, OidMap()
+def measure_map(count, step):
+    found = OidMap()
     tracemalloc.start()
     try:
         for number in range(count):
             found[number * step] = number
-        assert tracemalloc.get_traced_memory()[0] < 20 * count
+        return tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.integration
+def test_an_entry_takes_less_than_20_bytes():
+    count = 20_000
+    dense, sparse = measure_in_new_process(measure_map, (count, 1), (count, 50))
+    assert dense < 20 * count and sparse < 20 * count

@@ -17,6 +17,7 @@ from raftstorage.node.transactions.reservations import OID_OVERHEAD_BYTES, Reser
 from raftstorage.proto import LAST_TICKET, MAX_RESERVED_OIDS
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.memory import measure_in_new_process
 from tests.unit.node.service.harness import run, world
 
 
@@ -263,18 +264,21 @@ def test_the_queue_agrees_with_a_model_that_recomputes_every_wait(leader, number
         assert leader.blocks(written, checked, step) == any(must_wait(probe, each) for each in holders)
 
 
-def test_overlapping_reservations_need_no_more_memory_than_unrelated_ones():
-    def measure(letters):
-        leader = Leader()
-        tracemalloc.start()
-        try:
-            for letter in letters:
-                leader.reserve(letter)
-            return tracemalloc.get_traced_memory()[0]
-        finally:
-            tracemalloc.stop()
+def measure_reservations(letters):
+    leader = Leader()
+    tracemalloc.start()
+    try:
+        for letter in letters:
+            leader.reserve(letter)
+        return tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
 
-    assert measure("a" * 128) < 1.2 * measure(map(chr, range(128)))
+
+@pytest.mark.integration
+def test_overlapping_reservations_need_no_more_memory_than_unrelated_ones():
+    overlapping, unrelated = measure_in_new_process(measure_reservations, ("a" * 128,), ([*map(chr, range(128))],))
+    assert overlapping < 1.2 * unrelated
 
 
 @pytest.mark.parametrize(("attempt_ms", "state"), [(0, "granted"), (9_999, "granted"), (10_000, "BUSY")])

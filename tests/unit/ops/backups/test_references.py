@@ -2,6 +2,7 @@
 
 import io
 import pickle
+import random
 import tracemalloc
 from dataclasses import replace
 from hashlib import sha256
@@ -13,6 +14,8 @@ from raftstorage.client.backup.segment import BlobInfo, Revision, TransactionHea
 from raftstorage.client.backup.stores import BackupError, DirectoryStore
 from raftstorage.ops.backups import references, verify
 from raftstorage.proto.tids import Z64, next_tid
+
+from tests.support.memory import measure_in_new_process
 
 
 class CountingStore(DirectoryStore):
@@ -128,24 +131,27 @@ def test_scans_read_many_blocks_with_one_request(tmp_path, rng, monkeypatch):
         assert archive.store.requests < 20  # each scan has at least 200 frames or blocks
 
 
-def test_the_graph_needs_at_most_20_bytes_for_each_further_object(tmp_path, rng, monkeypatch):
-    monkeypatch.setattr(references, "WRITE_BUFFER_BYTES", 1000)
+def measure_graph(path, seed, objects):
+    archive = make_tree(path / str(objects), random.Random(seed), objects)
+    items = list(archive.segment(archive.manifest.parts[0]).read_all())
+    references.WRITE_BUFFER_BYTES = 1000
+    tracemalloc.start()
+    try:
+        graph = references.ReferenceGraph(archive, archive.manifest.parts, archive.manifest.last)
+        tracemalloc.reset_peak()
+        graph.add_items(items)
+        assert not list(graph.find_dangling())
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
 
-    def measure(objects):
-        archive = make_tree(tmp_path / str(objects), rng, objects)
-        items = list(archive.segment(archive.manifest.parts[0]).read_all())
-        tracemalloc.start()
-        try:
-            graph = references.ReferenceGraph(archive, archive.manifest.parts, archive.manifest.last)
-            tracemalloc.reset_peak()
-            graph.add_items(items)
-            assert not list(graph.find_dangling())
-            return tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
 
-    measure(100)  # fills the caches of imported modules
-    assert measure(6000) - measure(2000) <= 20 * 4000
+@pytest.mark.integration
+def test_the_graph_needs_at_most_20_bytes_for_each_further_object(tmp_path, rng):
+    # The first call fills the caches of imported modules.
+    calls = [(tmp_path, rng.random(), objects) for objects in (100, 2000, 6000)]
+    _, small, large = measure_in_new_process(measure_graph, *calls)
+    assert large - small <= 20 * 4000
 
 
 def test_only_the_first_damaged_blobs_are_listed(tmp_path, monkeypatch):
