@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -58,7 +58,7 @@ class _LoopRunner:
 
     def __init__(self, runs_inline: bool) -> None:
         self.loop = new_event_loop(runs_inline)
-        self._refs: set[LoopRef] = set()
+        self._refs: dict[LoopRef, GeventKeepAlive] = {}
         self._thread_count = 0  # threads started so far; a new one may start before the previous one exits
         self._latest_thread: Thread | None = None
         self._run_lock = native_lock()  # held by the thread that runs the loop
@@ -66,25 +66,25 @@ class _LoopRunner:
         self._stop_tasks: set[asyncio.Task[None] | None] = set()
 
     def add_ref(self, ref: LoopRef) -> None:
+        keep_alive = GeventKeepAlive()
         with _lock:
             if not self._refs:
                 run = partial(self._run, self._thread_count + 1)
                 self._latest_thread = start_thread(run, "raftstorage-client")
                 self._thread_count += 1
-            self._refs.add(ref)
+            self._refs[ref] = keep_alive
 
-    def remove_ref(self, ref: LoopRef) -> bool:
-        """Remove a reference, and return whether it was held."""
+    def remove_ref(self, ref: LoopRef) -> None:
+        """Remove a reference, if it is held."""
         with _lock:
-            if ref not in self._refs:
-                return False
-            self._refs.remove(ref)
+            if (keep_alive := self._refs.pop(ref, None)) is None:
+                return
             thread, number = None if self._refs else self._latest_thread, self._thread_count
             if thread is not None:
                 self.loop.call_soon_threadsafe(lambda: self.loop.create_task(self._stop(number)))
-        if thread is not None:
-            thread.join()
-        return True
+        with closing(keep_alive):  # a `gevent.Timeout` may interrupt the wait
+            if thread is not None:
+                thread.join()
 
     def _run(self, number: int) -> None:
         block_exit_signals()
@@ -139,13 +139,12 @@ class LoopRef:
         _uses_greenlets = is_gevent_patched()
         self._runner = _get_runner(runs_inline)
         self._pid = _pid
-        self._awake = GeventKeepAlive()
         self._runner.add_ref(self)
 
     def release(self) -> None:
         """Release the reference. Releasing the last reference waits for the loop thread to exit. Idempotent."""
-        if self._pid == os.getpid() and self._runner.remove_ref(self):
-            self._awake.close()
+        if self._pid == os.getpid():
+            self._runner.remove_ref(self)
 
 
 def in_loop_thread(runs_inline: bool = False) -> bool:

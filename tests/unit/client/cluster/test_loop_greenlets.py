@@ -152,6 +152,23 @@ for has_started in (False, True):
     ref.release()
 print(cancelled)
 """
+#: A greenlet is interrupted while it waits for the loop thread to exit.
+INTERRUPTED_RELEASE = """
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from raftstorage.client.cluster import loop
+from raftstorage.proto.util import threads
+
+ref, gate = loop.LoopRef(), threads.native_queue()
+loop.shared_loop().call_soon_threadsafe(gate.get)
+caller = gevent.spawn(ref.release)
+gevent.idle()
+caller.kill()
+gate.put(None)
+loop.LoopRef().release()
+print(gevent.wait(timeout=10))
+"""
 EVENTLET = """
 import sys, warnings
 warnings.simplefilter("ignore")
@@ -184,6 +201,11 @@ def test_a_greenlet_gets_a_lock_that_a_real_thread_has_taken_twice() -> None:
 def test_killing_a_greenlet_cancels_its_coroutine() -> None:
     done = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout, done.stderr) == (0, "[True, True]\n", "")
+
+
+def test_an_interrupted_release_lets_the_hub_exit() -> None:
+    done = subprocess.run([sys.executable, "-c", INTERRUPTED_RELEASE], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "True\n", "")
 
 
 def test_host_names_resolve_under_gevent() -> None:
