@@ -24,7 +24,7 @@ from raftstorage.proto.initial_restore import derive_request_id
 from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMember, open_admin_channel
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
 from raftstorage.proto.transport.errors import NotSent
-from raftstorage.proto.transport.tls import Access
+from raftstorage.proto.transport.tls import Access, TlsError
 
 from .loop import run_coroutine
 
@@ -128,14 +128,18 @@ class Catalog:
         return self._call("ChangeDatabases", request, is_change=not dry_run, has_quota=has_quota)
 
     def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> pb.DatabasesReply:
-        work = self._call_any_node(method, request, is_change=is_change, has_quota=has_quota)
+        # Reading credentials may import modules, which the loop's thread must not do under gevent.
+        if (access := resolve_access(self._access)) is not None:
+            with suppress(TlsError):  # each connection attempt reports unusable files
+                access.material()
+        work = self._call_any_node(method, request, access, is_change=is_change, has_quota=has_quota)
         return run_coroutine(work)
 
     async def _call_any_node(
-        self, method: str, request: Any, *, is_change: bool, has_quota: bool
+        self, method: str, request: Any, access: Access | None, *, is_change: bool, has_quota: bool
     ) -> pb.DatabasesReply:
         """Try the nodes as they respond, until one serves the request or the timeout expires."""
-        deadline, access = time.monotonic() + self._timeout, resolve_access(self._access)
+        deadline = time.monotonic() + self._timeout
         errors: dict[str, tuple[grpc.StatusCode, str]] = {}
         may_have_changed = was_denied = False
         remind_at = time.monotonic() + REMIND_SECONDS

@@ -8,7 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives import serialization
 from raftstorage.ops.local import LocalCluster
+
+from tests.support.certificates import Authority
 
 #: Prints each place where one of this package's native threads takes a gevent lock, or imports a module.
 WATCH = """
@@ -61,6 +64,24 @@ catalog = Catalog(sys.argv[1])
 gevent.joinall([gevent.spawn(catalog.create, name) for name in "abc"], raise_error=True)
 print(len(catalog.list().databases), len(loops))
 """
+#: Reading these credentials imports `cryptography` or a codec. The address refuses connections.
+CREDENTIALS = """
+import socket
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.errors import ClientDisconnected
+from raftstorage.proto.transport import tls
+
+where, access = Path(sys.argv[1]), None
+os.environ.update({tls.TLS_VARIABLE: str(where), tls.TOKEN_VARIABLE: str(where / "token")})
+if "encrypted key" in sys.argv:
+    access = tls.Access(tls.TlsFiles(where / "tls.crt", where / "secret.key", where / "ca.crt", "", lambda: "pw"))
+refusing = socket.socket()
+refusing.bind(("127.0.0.1", 0))
+try:
+    Catalog("%s:%d" % refusing.getsockname(), access, timeout=0).list()
+except ClientDisconnected as error:
+    print("refused" in str(error))
+"""
 USES = {"cluster": (STORAGE, "100 3\n"), "directory": (STORAGE, "100 3\n"), "catalog": (CATALOG, "4 1\n")}
 
 
@@ -76,3 +97,15 @@ def test_no_native_thread_takes_a_gevent_lock(
     command = [sys.executable, "-c", WATCH + script, db_address, str(disk_directory / "blobs"), loop]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, expected), done.stderr
+
+
+@pytest.mark.parametrize("credentials", ["encrypted key", "token in UTF-16"])
+def test_a_catalog_reads_its_credentials_in_the_calling_thread(tmp_path: Path, credentials: str) -> None:
+    where = Authority().issue(tmp_path / "tls", "operator")
+    key = serialization.load_pem_private_key((where / "tls.key").read_bytes(), None)
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    (where / "secret.key").write_bytes(key.private_bytes(*form, serialization.BestAvailableEncryption(b"pw")))
+    (where / "token").write_text("token", encoding="utf-16")
+    command = [sys.executable, "-c", WATCH + CREDENTIALS, str(where), credentials]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
