@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import tracemalloc
 from itertools import count
@@ -266,6 +267,7 @@ def test_the_queue_agrees_with_a_model_that_recomputes_every_wait(leader, number
 
 def measure_reservations(letters):
     leader = Leader()
+    gc.collect()  # empties the interpreter's free lists, whose reuse tracemalloc does not see
     tracemalloc.start()
     try:
         for letter in letters:
