@@ -28,6 +28,8 @@ from tests.support.transaction_parts import join_parts
 
 Z64 = b"\0" * 8
 CLUSTER_ID = "ab" * 16
+#: The liveness probe for a node without pings. It depends on timing, so it does not count as a load.
+PROBE = pb.LoadBefore(oid=Z64, before=(1).to_bytes(8))
 
 
 def tid_of(number: int) -> bytes:
@@ -90,7 +92,7 @@ class Node(StorageServicer):
                 kind = request.WhichOneof("call")
                 assert kind is not None
                 self.seen.append(request)
-                self.served[kind] += 1
+                self.served["probe" if request.load_before == PROBE else kind] += 1
                 if self.silent:
                     continue
                 if kind == self.lose_request:
