@@ -99,6 +99,8 @@ def test_a_daemon_whose_clients_were_killed_shuts_down_in_its_own_directory(
 def test_the_last_client_waits_until_the_daemon_has_closed_the_database(db_address: str) -> None:
     socket = directory(db_address) / "socket"
     with sharing(db_address, FORCE_DAEMON) as first, sharing(db_address, FORCE_DAEMON) as second:
+        # Wait until both have opened the database, because creating the root conflicts with the first count.
+        assert (first.ask("here"), second.ask("here")) == ("False", "False")
         assert (first.ask("count n"), second.ask("count n")) == ("1", "2")
         server = owner(directory(db_address))
         assert first.ask("close") == str(first.process.pid)
