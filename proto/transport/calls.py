@@ -122,6 +122,8 @@ class Connection(asyncio.Protocol):
             for event in self.http2.receive(data):
                 self._handle(event)
         except Http2Error as error:
+            for event in error.events:
+                self._handle(event)
             self.http2.send_goaway(error.code, str(error))
             self.abort(error)
             return

@@ -97,6 +97,8 @@ class Http2Error(Exception):
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
         self.code = code
+        #: The events of the frames before the error. A stream that they have closed gets no other notification.
+        self.events: list[Event] = []
 
 
 class Stream:
@@ -387,10 +389,18 @@ class Http2Connection:
     def receive(self, data: bytes) -> list[Event]:
         """Process received bytes, and return the resulting events.
 
-        Raises Http2Error on a connection error. The caller must then call `send_goaway` with the error's code, and
-        close the connection.
+        Raises Http2Error on a connection error. The caller must then handle the error's `events`, call
+        `send_goaway` with its code, and close the connection.
         """
         events: list[Event] = []
+        try:
+            self._receive_frames(data, events)
+        except Http2Error as error:
+            error.events = events
+            raise
+        return events
+
+    def _receive_frames(self, data: bytes, events: list[Event]) -> None:
         buffer: bytes | bytearray = data
         if self._buffer:
             self._buffer += data
@@ -444,7 +454,6 @@ class Http2Connection:
             kind, stream, _ = events[-1]
             if kind == MESSAGE_RECEIVED and stream is not None and not stream.partial_bytes:
                 self._fast_path_stream = stream
-        return events
 
     def _receive_payload(self, stream: Stream, missing: int, data: memoryview, events: list[Event]) -> int:
         """Take up to `missing` bytes of a DATA frame's payload from `data`, and return the number taken.

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import socket
 import tracemalloc
 from contextlib import closing, suppress
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.ops.admin.members import list_members
 from raftstorage.proto.transport import http2
+from raftstorage.proto.transport.calls import EOF, Call, Connection
 
 from tests.support.in_process import Nodes
 from tests.support.polling import wait_for
@@ -122,3 +125,38 @@ def test_broken_frames_and_headers_neither_stop_a_node_nor_make_it_grow(connecti
         finally:
             tracemalloc.stop()
         assert list_members([nodes.addresses], 60).leader_id == 1
+
+
+#: By the side that receives them, frames that end stream 1.
+ENDINGS = {
+    "server, reset": frame(http2.RST_STREAM, 0, 1, bytes(4)),
+    "server, compressed message": frame(http2.DATA, 0, 1, b"\1" + bytes(4)),
+    "server, incomplete message": frame(http2.DATA, 1, 1, bytes(3)),
+    "client, reset": frame(http2.RST_STREAM, 0, 1, bytes(4)),
+    "client, compressed message": frame(http2.DATA, 0, 1, b"\1" + bytes(4)),
+    "client, trailers": frame(http2.HEADERS, 5, 1, http2.encode_headers([("grpc-status", "0")])),
+    "client, GOAWAY": frame(http2.GOAWAY, 0, 0, bytes(8)),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_call_ends_if_a_broken_frame_follows_its_last_frame_in_one_read(ending):
+    async def work():
+        wire = http2.Http2Connection(is_server=ending.startswith("server"), max_message_bytes=100)
+        connection = Connection(wire, lambda connection, stream, headers: Call(connection, stream, bytes))
+        connection.transport = Mock()
+        if ending.startswith("server"):
+            headers = frame(http2.HEADERS, 4, 1, http2.encode_headers([(":path", "/")]))
+            connection.data_received(http2.PREFACE + frame(http2.SETTINGS, 0, 0) + headers)
+        else:
+            stream = wire.start_stream([(":path", "/")])
+            stream.call = Call(connection, stream, bytes)
+            connection.data_received(frame(http2.SETTINGS, 0, 0))
+        call = wire.streams[1].call
+        connection.data_received(ENDINGS[ending] + frame(http2.PING, 0, 0))
+        connection.transport.abort.assert_called_once()
+        connection.connection_lost(None)
+        async with asyncio.timeout(10):
+            assert await call.next_message() is EOF
+
+    asyncio.run(work())
