@@ -74,7 +74,7 @@ def celery() -> Iterator[Callable[[], str]]:
         with Path(directory, "log").open("wb") as log:
             worker = subprocess.Popen([*command, "--pool=prefork"], stdout=log, stderr=log)
         try:
-            yield lambda: str(payments_celery.pay.delay().get(timeout=90, interval=0.02))
+            yield payments_celery.request_payment
         finally:
             worker.terminate()
             status = worker.wait(60)
