@@ -91,7 +91,12 @@ class _BackgroundHandler(logging.Handler):
         if dropped := self._dropped:
             self._dropped = 0
             message = "dropped %d log lines, because the log was not being read"
-            self.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, message, (dropped,), None))
+            report = log.makeRecord(log.name, logging.WARNING, __file__, 0, message, (dropped,), None)
+            self.filter(report)  # adds the node's id, term and role
+            self._write(report)
+        self._write(record)
+
+    def _write(self, record: logging.LogRecord) -> None:
         try:
             self._writer.write_line(self.format(record))
         except Exception:

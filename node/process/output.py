@@ -12,7 +12,7 @@ import threading
 from queue import SimpleQueue
 
 STDOUT_DESCRIPTOR, STDERR_DESCRIPTOR = 1, 2
-#: Lines that may wait for the reader. Further lines are dropped.
+#: Lines that may wait for the reader. The log drops further lines, and counts them.
 MAX_QUEUED_LINES = 5000
 #: How long a node that exits, or announces that it is ready, waits for the reader.
 FLUSH_TIMEOUT_SECONDS = 0.5
@@ -28,12 +28,12 @@ class BackgroundWriter:
 
     @property
     def is_full(self) -> bool:
-        """Whether the reader is so far behind that `write_line` would drop its line."""
+        """Whether the reader is so far behind that the caller must drop its line instead of writing it."""
         return self._queue.qsize() >= MAX_QUEUED_LINES
 
     def write_line(self, text: str) -> None:
-        if not self.is_full:
-            self._queue.put(text.encode(errors="backslashreplace") + b"\n")
+        """Queue a line. A caller that writes repeatedly must check `is_full` first."""
+        self._queue.put(text.encode(errors="backslashreplace") + b"\n")
 
     def flush(self) -> None:
         """Wait until the earlier lines are written, but at most FLUSH_TIMEOUT_SECONDS."""
