@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from raftstorage.ops import local
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
@@ -126,6 +127,9 @@ def _configure_hypothesis(config: pytest.Config) -> None:
 
     A slow example on a busy host is not a failure.
     """
+    # Hypothesis also draws the constants of all imported product modules, and earlier tests decide which modules
+    # are imported. No setting turns this off.
+    providers.is_local_module_file = lambda path: False
     if config.option.seed != DEFAULT_SEED:
         config.option.hypothesis_seed = config.option.seed  # Hypothesis' plugin reads this option after this hook
     settings.register_profile(
