@@ -31,6 +31,8 @@ FIRST_READ_SECONDS = 5.0
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 #: Part of a follower's refusal of a change, in all releases.
 _NOT_LEADER = "is not the leader"
+#: Part of the refusal by a leader that has won its election, but has yet to commit an entry of its own term.
+_NEW_LEADER = "has not committed anything yet"
 #: gRPC status codes that mean the request was rejected and nothing was changed.
 REJECTION_CODES = frozenset(
     {
@@ -119,8 +121,8 @@ def call_leader(
     Raises CommandError if the leader rejects the request or does not respond.
 
     A `read_only` call follows a read barrier, so that a deposed leader cannot answer it. It is retried on the next
-    leader until `timeout` seconds have passed. A change reaches a leader only once, because it may already
-    have been applied and then reverted by another operator.
+    leader until `timeout` seconds have passed. A change is repeated only if it was not sent, or if the leader was
+    too new to accept it. Otherwise it may already have been applied and then reverted by another operator.
     """
     deadline = time.monotonic() + timeout
     while True:
@@ -135,7 +137,10 @@ def call_leader(
                 code, details = error.code(), error.details()
                 is_repeatable = read_only or isinstance(error, NotSent)
         if code in REJECTION_CODES:
-            raise CommandError(f"refused: {details}")
+            if _NEW_LEADER not in (details or "") or time.monotonic() > deadline:
+                raise CommandError(f"refused: {details}")
+            time.sleep(POLL_SECONDS)
+            continue
         description = f"{leader}: {code.name}: {details}"
         if not is_repeatable:
             raise CommandError(f"{description}; check `raftstorage member list` before retrying")

@@ -1,15 +1,22 @@
-"""Tests of the exit status of `raftstorage member leave` when there is no leader."""
+"""Tests of `raftstorage member` when there is no leader, or the leader is new."""
 
 from __future__ import annotations
 
 import socket
+from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from raftstorage.node.replica.driver import Driver
+from raftstorage.node.service.admin.service import AdminService
 from raftstorage.ops.admin import members
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import free_ports
+from raftstorage.ops.output.errors import CommandError
 from typer.testing import CliRunner
+
+from tests.support.in_process import Nodes
 
 
 @pytest.mark.parametrize(
@@ -32,3 +39,20 @@ def test_exit_status_distinguishes_a_deleted_node_from_a_failure(
     done = CliRunner().invoke(app, args)
     assert done.exit_code == status, done.output
     assert "no leader was found" in done.output
+
+
+@pytest.mark.integration
+def test_a_change_waits_until_a_new_leader_is_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any other refusal ends the command."""
+    require_leader, readiness = AdminService._require_leader, [False, False, True]
+
+    def require_new_leader(service: AdminService) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(Driver, "is_ready_leader", readiness.pop(0))
+            require_leader(service)
+
+    with closing(Nodes(tmp_path, count=1)) as nodes:
+        monkeypatch.setattr(AdminService, "_require_leader", require_new_leader)
+        with pytest.raises(CommandError, match="node 77 is not a member"):
+            members.change_members([nodes.addresses], 60.0, remove=77)
+    assert readiness == []
