@@ -159,7 +159,8 @@ class DrillSession:
         voters = len(wait_until_healthy(site).voters)
         begun = time.monotonic()
         last_surviving_tid = site.inject(drill.fault, names)
-        writers.wait_commits(begun if last_surviving_tid is None else time.monotonic(), COMMITS_BETWEEN_STEPS)
+        # Commits that began during the injection may have finished before the fault took effect.
+        writers.wait_commits(time.monotonic(), COMMITS_BETWEEN_STEPS)
         _wait_until(begun + drill.min_fault_seconds)
         healed = time.monotonic()
         site.heal(drill.fault, names)

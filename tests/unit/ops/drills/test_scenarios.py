@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,6 +10,7 @@ from typing import Any
 
 import pytest
 from raftstorage.ops.cli import app
+from raftstorage.ops.drills import runner
 from raftstorage.ops.drills.local import LocalSite
 from raftstorage.ops.drills.scenarios import DRILLS
 from raftstorage.ops.drills.target import ClusterState, Fault
@@ -59,6 +61,23 @@ def test_a_majority_must_remain() -> None:
     STATE.check_majority(["node 2", "node 4"])
     with pytest.raises(CommandError, match=r"without node 1, node 2 there is no majority: 1 of 3 voters"):
         STATE.check_majority(["node 1", "node 2"])
+
+
+def test_a_fault_is_healed_only_after_commits_that_began_with_the_fault_in_place(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The target and the writers are mocks, which record the moment that each step refers to."""
+    steps: list[tuple[str, float]] = []
+    target: Any = SimpleNamespace(
+        inject=lambda *_: steps.append(("injected", time.monotonic())),
+        heal=lambda *_: steps.append(("healed", time.monotonic())),
+    )
+    session = runner.DrillSession(target, runner.Load(seconds_between=0.0), print)
+    session._writers = SimpleNamespace(wait_commits=lambda since, count: steps.append(("commits", since)))
+    monkeypatch.setattr(runner, "wait_until_healthy", lambda *_: STATE)
+    session._inject_and_recover(BY_NAME["kill-leader"], [STATE.leader])
+    steps.sort(key=lambda step: step[1])
+    assert [name for name, _ in steps] == ["injected", "commits", "healed", "commits"]
 
 
 def test_crashed_node_is_not_restarted(tmp_path: Path) -> None:
