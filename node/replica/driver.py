@@ -150,7 +150,7 @@ class Driver(DriverView):
         self._schedule_pump()
 
     async def stop(self) -> None:
-        """Stop the ticks and the transport, and wait until all queued writes are durable.
+        """Stop the ticks and the transport, and wait until all queued writes and flushes are durable.
 
         Pending calls raise LeadershipLost.
         """
@@ -163,6 +163,8 @@ class Driver(DriverView):
         error = LeadershipLost("the node is stopping")
         self._reads.fail(error)
         self._role_waiters.fail(error)
+        async with self._flush_lock:  # the caller closes the database next, which would make a flush fail
+            pass
 
     def halt(self) -> None:
         """Stop processing ticks, messages and proposals. `stop` must still be called."""
