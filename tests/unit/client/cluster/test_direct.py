@@ -15,11 +15,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client.cluster.streams import direct
-from raftstorage.client.cluster.streams.direct import (
-    MIN_BYTES_PER_SECOND,
-    DirectStreamPool,
-    supported_direct_calls,
-)
+from raftstorage.client.cluster.streams.direct import DirectStream, DirectStreamPool, supported_direct_calls
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.retry import Call, Send, commit_call
 from raftstorage.node.rpc.server import Server
@@ -28,8 +24,28 @@ from raftstorage.proto import storage_pb2_grpc
 from raftstorage.proto.transport.channels import SESSION_KEY
 from raftstorage.proto.transport.client_calls import Endpoint
 
-#: Timeout for a response, in seconds.
-TIMEOUT_SECONDS = 0.2
+from tests.support.polling import wait_for
+
+#: The timeouts for a response that must not arrive, and for a response that must.
+SHORT_SECONDS, LONG_SECONDS = 0.2, 30.0
+
+
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow fake node from failing a connection attempt or a barrier."""
+    monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: LONG_SECONDS)
+    monkeypatch.setattr(direct, "BARRIER_TIMEOUT_SECONDS", LONG_SECONDS)
+
+
+def shorten_barriers(monkeypatch: pytest.MonkeyPatch, node_id: int) -> None:
+    """Make barriers time out soon, but only while they wait for node `node_id`."""
+    receive = DirectStream.receive
+    monkeypatch.setattr(direct, "BARRIER_TIMEOUT_SECONDS", SHORT_SECONDS)
+    monkeypatch.setattr(
+        DirectStream,
+        "receive",
+        lambda stream, timeout: receive(stream, timeout if stream.replica.node_id == node_id else LONG_SECONDS),
+    )
 
 
 class Node(storage_pb2_grpc.StorageServicer):
@@ -113,7 +129,7 @@ def world() -> Iterator[tuple[Node, Replica, DirectStreamPool]]:
 
 
 def send_request(
-    made: DirectStreamPool, replica: Replica, call: Call, timeout: float = TIMEOUT_SECONDS
+    made: DirectStreamPool, replica: Replica, call: Call, timeout: float = LONG_SECONDS
 ) -> pb.Event | None:
     """Send a request. Returns None if there is no response."""
     with suppress(OSError):
@@ -122,7 +138,7 @@ def send_request(
 
 
 def load(
-    made: DirectStreamPool, replica: Replica, oid: bytes = b"one", timeout: float = TIMEOUT_SECONDS
+    made: DirectStreamPool, replica: Replica, oid: bytes = b"one", timeout: float = LONG_SECONDS
 ) -> bytes | None:
     event = send_request(made, replica, Call("load_before", pb.LoadBefore(oid=oid)), timeout)
     return None if event is None else event.record.data
@@ -145,7 +161,9 @@ def test_existing_streams_are_used_when_a_new_one_is_refused(
 
 
 @pytest.mark.parametrize("takes", [False, True])
-def test_commits_and_barriers_use_direct_streams_only_if_the_leader_supports_them(takes: bool) -> None:
+def test_commits_and_barriers_use_direct_streams_only_if_the_leader_supports_them(
+    takes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An older node would close the stream, which would leave the commit's outcome unknown."""
     with nodes(1) as ((node,), table):
         replica, made = table.replicas[node.address], DirectStreamPool(table)
@@ -160,6 +178,7 @@ def test_commits_and_barriers_use_direct_streams_only_if_the_leader_supports_the
         assert send_request(made, replica, commit_call(b"id", bytes(direct.MAX_DIRECT_BYTES + 1))) is None
         assert send_request(made, replica, Call("read_barrier", pb.ReadBarrier())) is None
         node.respond = lambda stream, request: None
+        shorten_barriers(monkeypatch, 1)
         assert made.read_point(b"known") == b""
         replica.endpoint = None
         made.check_streams()
@@ -203,8 +222,9 @@ def test_late_response_is_not_given_to_another_call(world: tuple[Node, Replica, 
     late: list[tuple[Any, pb.Request]] = []
     node.respond = lambda stream, request: late.append((stream, request))
     begun = time.monotonic()
-    assert load(made, replica, b"slow") is None
-    assert TIMEOUT_SECONDS <= time.monotonic() - begun < 5
+    assert load(made, replica, b"slow", SHORT_SECONDS) is None
+    assert SHORT_SECONDS <= time.monotonic() - begun < 5
+    wait_for(lambda: late, "the node to receive the request")
     node.respond = None
     made.open(node.address)  # not yet: every request to a slow node would be sent twice
     assert load(made, replica) is None
@@ -244,36 +264,38 @@ def test_response_counts_if_the_stream_closes_right_after_it(
     assert load(made, replica) is None
 
 
+def frame_response(stream: Any) -> bytes:
+    """Return the HTTP/2 frame of a response with a record of 1000 bytes."""
+    event = pb.Event(record=pb.Record(data=bytes(1000))).SerializeToString()
+    return stream.connection.http2.try_frame(stream.stream, event)
+
+
 def test_trickling_response_times_out(world: tuple[Node, Replica, DirectStreamPool]) -> None:
     node, replica, made = world
 
-    def drop(stream: Any, left: int) -> None:
-        stream._frames.transport.write(b"x")
-        if left:
-            node.loop.call_later(TIMEOUT_SECONDS / 2, drop, stream, left - 1)
+    def trickle(transport: Any, rest: bytes) -> None:
+        if rest and not transport.is_closing():
+            transport.write(rest[:1])
+            node.loop.call_later(SHORT_SECONDS / 2, trickle, transport, rest[1:])
 
-    def respond(stream: Any, request: pb.Request) -> None:
-        stream._frames.transport.write((1000).to_bytes(4, "little"))
-        drop(stream, 20)
-
-    node.respond = respond
+    node.respond = lambda stream, request: trickle(stream.connection.transport, frame_response(stream))
     begun = time.monotonic()
-    assert load(made, replica) is None
-    assert time.monotonic() - begun < 5 * TIMEOUT_SECONDS
+    with pytest.raises(TimeoutError):
+        made.send(Send(replica.address, Call("load_before", pb.LoadBefore())), SHORT_SECONDS)
+    assert time.monotonic() - begun < LONG_SECONDS
 
 
-def test_response_that_stalls_halfway_times_out(world: tuple[Node, Replica, DirectStreamPool]) -> None:
+def test_response_that_stalls_halfway_times_out(
+    world: tuple[Node, Replica, DirectStreamPool], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The timeout applies no matter how much of the response has arrived."""
     node, replica, made = world
-    size = 4 * MIN_BYTES_PER_SECOND
-
-    def respond(stream: Any, request: pb.Request) -> None:
-        stream._frames.transport.write(size.to_bytes(4, "little") + bytes(size - 1))
-
-    node.respond = respond
+    monkeypatch.setattr(direct, "MIN_BYTES_PER_SECOND", 10)  # the received bytes extend the deadline by 100 s
+    node.respond = lambda stream, request: stream.connection.transport.write(frame_response(stream)[:-1])
     begun = time.monotonic()
-    assert load(made, replica) is None
-    assert time.monotonic() - begun < 3
+    with pytest.raises(TimeoutError):
+        made.send(Send(replica.address, Call("load_before", pb.LoadBefore())), SHORT_SECONDS)
+    assert time.monotonic() - begun < LONG_SECONDS
 
 
 @pytest.mark.parametrize("what", ["another one leads", "it is a suspect", "its session ended"])
@@ -463,7 +485,8 @@ def test_a_barrier_asks_a_majority_before_it_waits_for_any_response(count, witne
     [report_term(3, term=8), report_term(3, history="other"), lambda stream, request: None],
     ids=["later term", "other timeline", "no response"],
 )
-def test_a_barrier_fails_unless_every_witness_confirms_and_then_avoids_that_witness(respond):
+def test_a_barrier_fails_unless_every_witness_confirms_and_then_avoids_that_witness(respond, monkeypatch):
+    shorten_barriers(monkeypatch, 3)
     with voters(5) as (found, _, pool):
         found[3].respond = respond
         assert pool.read_point(b"") == b""
@@ -478,7 +501,8 @@ def test_a_response_from_another_node_does_not_count():
         assert pool.read_point(b"") == b""
 
 
-def test_a_late_response_of_a_witness_is_never_used_for_another_barrier():
+def test_a_late_response_of_a_witness_is_never_used_for_another_barrier(monkeypatch):
+    shorten_barriers(monkeypatch, 1)
     with voters(3) as (found, _, pool):
         found[1].respond = lambda stream, request: None
         assert pool.read_point(b"") == b""
