@@ -63,8 +63,9 @@ def test_a_name_is_resolved_by_the_system_and_stays_the_authority(names: FakeRes
     ],
 )
 def test_all_addresses_of_a_name_are_tried(
-    names: FakeResolver, v4: list[str], v6: list[str], expected: str
+    names: FakeResolver, v4: list[str], v6: list[str], expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(channels, "OTHER_FAMILY_SECONDS", 30.0)
     names.known = {("node", V4): v4, ("node", V6): v6}
     assert target("node:7441") == expected
 
@@ -77,7 +78,7 @@ def test_ip_addresses_are_not_resolved(names: FakeResolver) -> None:
 
 
 def test_each_attempt_resolves_again_or_uses_a_late_result(
-    names: FakeResolver, wait_for: Callable[..., Any]
+    names: FakeResolver, wait_for: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names.known = {("pod", V4): ["10.0.0.1"]}
     assert target("pod:1") == "10.0.0.1:1"
@@ -86,17 +87,21 @@ def test_each_attempt_resolves_again_or_uses_a_late_result(
     wait_for(
         lambda: all(each.future.done() for each in channels._pending_lookups.values()), "the late DNS response"
     )
+    monkeypatch.setattr(channels, "OTHER_FAMILY_SECONDS", 30.0)
     assert target("pod:1") == "10.0.0.2:1,[fd00::2]:1"
     assert sorted(names.queries) == [("pod", V4), ("pod", V4), ("pod", V6)]
     assert not channels._pending_lookups
 
 
-def test_resolution_errors_give_the_cause(names: FakeResolver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolution_errors_give_the_cause(
+    names: FakeResolver, wait_for: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     names.known = {("nobody", V4): [], ("nobody", V6): []}
     assert resolution_error("nobody:1") == "cannot resolve nobody: Name or service not known"
     assert resolution_error("a..b:1").startswith("cannot resolve a..b: ")
     assert resolution_error("slow:1", 0.01) == "cannot resolve slow: timed out after 0 s"
     assert resolution_error("slow:1", 0.01) == "cannot resolve slow: timed out after 0 s"
+    wait_for(lambda: ("slow", V4) in names.queries, "the DNS query to start")
     assert names.queries.count(("slow", V4)) == 1, "the second dial must reuse the first dial's DNS query"
 
     def no_thread(thread: threading.Thread) -> None:
