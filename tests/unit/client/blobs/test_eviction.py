@@ -225,7 +225,8 @@ def test_a_locking_error_is_logged_and_the_next_scan_runs(
     wait_for(lambda: bound._thread is None, "the first scan")
     monkeypatch.setattr(bound, "_try_lock", fail)
     load_in_order(blobs, 1)
-    wait_for(lambda: "too many open files" in caplog.text, "the error to be logged")
+    wait_for(lambda: bound._thread is None, "the failed scan to end")
+    assert "too many open files" in caplog.text
     monkeypatch.undo()
     load_in_order(blobs, 2, 3)
     wait_for(lambda: len(committed_oids(tmp_path / "blobs")) <= 1, "the next scan")

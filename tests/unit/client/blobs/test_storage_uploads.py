@@ -150,7 +150,8 @@ def test_a_full_cluster_raises_and_the_staged_file_is_removed(
     cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
 ) -> None:
     storage = open_client(home)
-    storage.cluster.wait_timeout = 0.5
+    # Unlike `wait_timeout`, this timeout starts at the first refusal.
+    storage.cluster.context = storage.cluster.context._replace(disk_full_timeout=0.5)
     cluster.fail_next["blob_chunk"] = [pb.STORAGE_FULL] * 10_000
     with pytest.raises(StorageFull):
         commit(storage, source, LARGE, OID)
@@ -215,6 +216,7 @@ def test_an_unknown_commit_outcome_can_be_queried(
     assert stray_files(home) == []
     for node in cluster.nodes.values():
         node.silent = False
+    storage.cluster.commit_timeout = 60.0
     tid = storage.commit_outcome(caught.value)
     assert read_blob(storage, tid) == b"perhaps"
 

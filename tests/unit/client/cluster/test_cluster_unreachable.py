@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import re
 import socket
+import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,8 +28,9 @@ def test_a_leader_that_cannot_be_reached_is_named_in_the_error_and_once_in_the_l
     cluster.commit_elsewhere(bytes(8))
     cluster.stop(1)
     leader, follower = cluster.nodes[1].address, cluster.nodes[2].address
-    storage = ClientStorage(follower, wait_timeout=1, commit_timeout=1)
+    storage = ClientStorage(follower)
     assert storage.load(bytes(8))[0] == b"elsewhere"
+    storage.cluster.wait_timeout = 1
     transaction = TransactionMetaData()
     storage.tpc_begin(transaction)
     storage.store(bytes(8), storage.lastTransaction(), b"mine", "", transaction)
@@ -123,10 +127,13 @@ def test_connection_error_gives_a_reason_for_each_address(
 
 
 def test_open_logs_a_warning_before_it_times_out(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, nobody: str
 ) -> None:
+    # A mock clock, which advances with each reading.
+    mock_clock = SimpleNamespace(monotonic=itertools.count(step=0.125).__next__, perf_counter=time.perf_counter)
+    monkeypatch.setattr(cluster_module, "time", mock_clock)
     monkeypatch.setattr(cluster_module, "CONNECT_WARNING_SECONDS", 0.05)
     with pytest.raises(ClientDisconnected):
-        ClientStorage("nobody:1", wait_timeout=0.5)
+        ClientStorage(nobody, wait_timeout=0.5)
     (warned,) = (each.getMessage() for each in caplog.records if "yet" in each.getMessage())
-    assert re.match(r"no node is reachable yet, retrying for another \d s: nobody:1 \(.+\)$", warned)
+    assert re.match(rf"no node is reachable yet, retrying for another \d s: {nobody} \(.+\)$", warned)

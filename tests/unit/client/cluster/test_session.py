@@ -14,6 +14,7 @@ from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.streams import session
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport import dialing
 from ZODB.utils import maxtid
 
 
@@ -87,8 +88,11 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "RESET_NEEDED_AFTER_SECONDS", 1000.0)
 
 
-def test_all_storages_of_a_process_leave_a_dead_connection(cluster: Any, proxy: Proxy) -> None:
+def test_all_storages_of_a_process_leave_a_dead_connection(
+    cluster: Any, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The storages reconnect immediately, because the node responds on a new connection."""
+    monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)  # a slow handshake must not add a connection
     cluster.commit_elsewhere(bytes(8))
     storages = [ClientStorage(f"127.0.0.1:{proxy.port}", wait_timeout=30.0, cache_size=0) for _ in range(2)]
     assert proxy.accepted == 2, "each storage must have its own connection"

@@ -165,7 +165,7 @@ def test_commit_blocked_by_flow_control_is_never_executed(
     cluster: FakeCluster, registry: CollectorRegistry
 ) -> None:
     cluster.max_record_bytes = cluster.max_transaction_bytes = 2 * MIB
-    storage = ClientStorage(cluster.addresses, commit_timeout=1.0, wait_timeout=5.0, registry=registry)
+    storage = ClientStorage(cluster.addresses, wait_timeout=5.0, registry=registry)
     try:
         run_in_loop(cluster.nodes[cluster.leader].reads.clear)
         outcomes: dict[bytes, type[Exception]] = {}

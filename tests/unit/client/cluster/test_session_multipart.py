@@ -335,30 +335,29 @@ def test_loads_of_other_threads_are_interleaved_with_parts(cluster: FakeCluster)
     try:
         store(storage, 10)
         node = cluster.nodes[1]
-        began, over = threading.Event(), threading.Event()
+        began, queued = threading.Event(), threading.Event()
 
         def load() -> None:
             assert began.wait(60)
-            while not over.is_set():
-                storage.load(p64(1))
+            start = storage.cluster.start
+            storage.cluster.start = lambda *arguments: (start(*arguments), queued.set())[0]
+            storage.load(p64(1))
 
         reassemble = node._reassemble
 
         def see(request: pb.Request, stream: object) -> pb.Event | None:
             if request.HasField("part"):
                 began.set()
+                assert queued.wait(60)  # blocks the loop, so the other parts are not sent before the load starts
             return reassemble(request, stream)
 
         node._reassemble = see  # type: ignore[method-assign]
         with ThreadPoolExecutor(1) as pool:
             loading = pool.submit(load)
-            try:
-                transaction = TransactionMetaData()
-                storage.tpc_begin(transaction)
-                storage.store(p64(9), bytes(8), bytes(100_000), "", transaction)
-                storage.tpc_vote(transaction)
-            finally:
-                over.set()
+            transaction = TransactionMetaData()
+            storage.tpc_begin(transaction)
+            storage.store(p64(9), bytes(8), bytes(100_000), "", transaction)
+            storage.tpc_vote(transaction)
             loading.result()
         storage.tpc_finish(transaction)
         seen = [each.WhichOneof("call") for each in node.seen]

@@ -12,7 +12,7 @@ import time
 from collections import OrderedDict, UserDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, closing, nullcontext
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +101,15 @@ def change_all(databases: list[ZODB.DB], *others: _Vote, **values: Any) -> None:
         manager.abort()
         for connection in connections:
             connection.close()
+
+
+@contextmanager
+def shorten_commit_timeouts(databases: list[ZODB.DB], seconds: float) -> Iterator[None]:
+    """Shorten the timeouts for a commit that must fail. Opening a new database also commits."""
+    with pytest.MonkeyPatch.context() as patch:
+        for db in databases:
+            patch.setattr(db.storage.cluster, "commit_timeout", seconds)
+        yield
 
 
 def leader(nodes: Nodes) -> Any:
@@ -435,9 +444,7 @@ def test_blobs_are_uploaded_again_if_they_expire_after_the_votes(
 def test_a_database_that_disappears_after_the_votes_stops_the_commit(
     hosting: Hosting, names: list[str], position: int, change: str
 ) -> None:
-    databases = sorted(
-        (hosting.database(name, commit_timeout=1) for name in names), key=lambda db: db.storage.sortKey()
-    )
+    databases = sorted((hosting.database(name) for name in names), key=lambda db: db.storage.sortKey())
     name = databases[position].storage.cluster.database
 
     def remove_name() -> None:
@@ -446,7 +453,10 @@ def test_a_database_that_disappears_after_the_votes_stops_the_commit(
         else:
             hosting.catalog.rename(name, f"new-{name}")
 
-    with pytest.raises((NoSuchDatabase, ClientDisconnected, CommitOutcomeUnknown)):
+    with (
+        shorten_commit_timeouts(databases, 1),
+        pytest.raises((NoSuchDatabase, ClientDisconnected, CommitOutcomeUnknown)),
+    ):
         change_all(databases, _Vote("~", on_vote=remove_name), value=1)
     write(databases[1 - position], other=2)
     assert read(databases[1 - position]) == {"other": 2}
@@ -540,10 +550,10 @@ def test_a_pack_between_vote_and_finish_keeps_what_the_commit_refers_to(
 
 def test_two_clusters_with_the_same_id_commit_nothing(hosting: Hosting, names: list[str], tmp_path: Path) -> None:
     """A clone of a cluster's volumes has the cluster's id. Each leader then waits for the other participant."""
-    ours = hosting.database(names[0], commit_timeout=0.3)
+    ours = hosting.database(names[0])
     with start_nodes(tmp_path, 1, cluster_id=ours.storage.cluster.host_id) as nodes, Hosting(nodes) as clone:
-        databases = [ours, clone.database(commit_timeout=0.3)]
-        with pytest.raises(CommitOutcomeUnknown):
+        databases = [ours, clone.database()]
+        with shorten_commit_timeouts(databases, 0.3), pytest.raises(CommitOutcomeUnknown):
             change_all(databases, value=1)
         assert [read(db) for db in databases] == [{}, {}]
 

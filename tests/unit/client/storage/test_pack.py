@@ -12,6 +12,7 @@ import pytest
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.storage.errors import PackedAway
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -260,7 +261,10 @@ def pages(cluster: FakeCluster, objects: dict[bytes, bytes], size: int) -> list[
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10])
-def test_records_are_iterated_page_by_page(cluster: FakeCluster, storage: ClientStorage, size: int) -> None:
+def test_records_are_iterated_page_by_page(
+    cluster: FakeCluster, storage: ClientStorage, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: 10.0)  # a hedged request would count twice
     objects = {tid_of(n): b"%d" % n if n not in (2, 3, 4, 9) else b"" for n in range(10)}
     requests = pages(cluster, objects, size)
     assert walk(storage) == [(oid, data) for oid, data in objects.items() if data]

@@ -24,11 +24,11 @@ from raftstorage.client.storage import persistent_cache
 addresses, path, ending = sys.argv[1:]
 
 def save_and_terminate(file, cache, *arguments, save=CacheFile.save):
-    is_complete = cache.statistics().entries == 21
-    is_saved = save(file, cache, *arguments)
-    if is_complete:
+    # An earlier save could include the last record unnoticed, and no further save would follow.
+    if cache.statistics().entries == 21:
+        save(file, cache, *arguments)
         os.kill(os.getpid(), signal.SIGTERM)
-    return is_saved
+    return True
 
 persistent_cache.SAVE_INTERVAL_SECONDS = 0.01 if ending == "SIGTERM" else 1000
 if ending == "SIGTERM":

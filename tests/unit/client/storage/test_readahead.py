@@ -59,6 +59,8 @@ def open_db(filled: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
     """Return a function that opens a database with an empty cache and resets the request counts."""
     # otherwise a slow request would be hedged and counted twice
     monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: 10.0)
+    # otherwise the objects of a slow batch would be loaded separately
+    monkeypatch.setattr(readahead, "_BATCH_WAIT_SECONDS", 10.0)
     opened: list[ZODB.DB] = []
 
     def open_(**options: Any) -> ZODB.DB:

@@ -86,6 +86,7 @@ class Site:
 @pytest.fixture
 def site(nodes, wait_for, monkeypatch):
     monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
+    monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 600)  # a waiting thread would override a slow test
     with contextlib.ExitStack() as stack:
         site = Site(nodes, stack, wait_for)
         yield site
@@ -405,7 +406,7 @@ def test_retry_does_not_wait_after_it_has_read_another_kind_of_storage(site):
 
 
 @pytest.fixture
-def stalls_at_once(monkeypatch):
+def stalls_at_once(site, monkeypatch):
     """Every holder counts as slow, and only the threads that use a storage from now on count as the pool."""
     monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 0.001)
     monkeypatch.setattr("raftstorage.node.transactions.reservations.SLOW_HOLDER_FACTOR", 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from typing import Any
 
@@ -13,6 +14,7 @@ from raftstorage import client as rc
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.routing import balancer
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 from ZODB.Connection import TransactionMetaData
@@ -81,7 +83,8 @@ def test_commit_and_load(cluster: Any, storage: Any, registry: CollectorRegistry
     assert metric(registry, "leader") == 1
 
 
-def test_reads_go_to_all_nodes(cluster: Any, storage: Any) -> None:
+def test_reads_go_to_all_nodes(cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(balancer, "SLOW_MARGIN_SECONDS", math.inf)  # a slow read would reduce its node's share
     tid = commit(storage, b"\0" * 7 + b"\1")
     storage.cluster.invalidations.wait_for(tid, 60)
     for _ in range(120):
@@ -149,7 +152,9 @@ def test_own_commit_is_invisible_until_its_callback_returns(cluster: Any, storag
     assert wrapper.invalidations == []  # the client's own commits are reported only through the callback
 
 
-def test_other_commits_are_delivered_while_one_is_being_finished(cluster: Any, storage: Any) -> None:
+def test_other_commits_are_delivered_while_one_is_being_finished(
+    cluster: Any, storage: Any, wait_for: Any
+) -> None:
     """Only the transaction's own invalidation waits for the response to Finish."""
     wrapper = Wrapper(storage)
     transaction = begin(storage, b"\0" * 7 + b"\1", Z64, b"mine")
@@ -162,6 +167,7 @@ def test_other_commits_are_delivered_while_one_is_being_finished(cluster: Any, s
     finished: dict[str, bytes] = {}
     thread = threading.Thread(target=lambda: finished.update(tid=storage.tpc_finish(transaction)))
     thread.start()
+    wait_for(lambda: cluster.nodes[1].served["finish"], "the leader to receive the Finish")
     other = cluster.commit_elsewhere(b"\0" * 7 + b"\2")
     storage.cluster.invalidations.wait_for(other, 60)
     assert [tid for tid, _, _ in wrapper.invalidations] == [other]
@@ -181,9 +187,13 @@ def test_lost_finish_is_retried_and_commits_once(
     storage.tpc_vote(transaction)
     setattr(cluster.nodes[1], fault, "finish")
     callback_tids: list[bytes] = []
-    if failover:  # the retry first finds no leader, and then a different one
-        cluster.nodes[1].on_loss = lambda: setattr(cluster, "leader", 0)
+
+    def start_election() -> None:
+        cluster.leader = 0
         threading.Timer(0.3, cluster.lead, (2,)).start()
+
+    if failover:  # the retry first finds no leader, and then a different one
+        cluster.nodes[1].on_loss = start_election
     tid = storage.tpc_finish(transaction, callback_tids.append)
     assert callback_tids == [tid]
     assert [t for t, _ in cluster.records[oid]] == [tid]
@@ -214,9 +224,9 @@ def test_commit_without_a_response_has_an_unknown_outcome(cluster: Any, registry
         storage.tpc_finish(transaction)
     assert isinstance(caught.value, E.StorageError)
     run_in_loop(cluster.fail_next.clear)
+    storage.cluster.commit_timeout = 60.0
     assert storage.commit_outcome(caught.value) == cluster.last
     assert len(cluster.records[oid]) == 1
-    storage.cluster.commit_timeout = 60.0
     commit(storage, oid, cluster.last)  # the storage is still usable
     storage.close()
 

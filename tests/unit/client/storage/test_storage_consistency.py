@@ -11,6 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from raftstorage import client
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.snapshots import latest_tid
 from raftstorage.client.cluster.snapshots.latest_tid import LatestTidQuery
 from raftstorage.client.routing.balancer import ReplicaTable
@@ -84,6 +85,8 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     storage.sync()
     assert storage.lastTransaction() == tid
     cluster.lead(0)
+    # Send the query before the short wait begins. A wait that ends earlier does not spare the next transactions.
+    monkeypatch.setattr(storage.cluster._latest_tid_query, "_call_soon", run_in_loop)
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.1)
     monkeypatch.setattr(latest_tid, "ELECTION_WAIT_SECONDS", 0)
     monkeypatch.setattr(latest_tid, "MAX_ELECTION_WAIT_SECONDS", 0)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -154,9 +156,15 @@ def test_time_spent_waiting_for_the_commit_lock_counts_towards_the_timeout(
 
     calls: list[float] = []
     read_point = storage.cluster.read_point
-    monkeypatch.setattr(
-        storage.cluster, "read_point", lambda seconds: (calls.append(seconds), read_point(seconds))
-    )
+
+    def check_leader(seconds: float) -> bytes:
+        """Stop the committer's clock, so that the result stays recent however late the other threads run."""
+        now = time.monotonic()
+        monkeypatch.setattr(commit_module, "time", SimpleNamespace(monotonic=lambda: now))
+        calls.append(seconds)
+        return read_point(seconds)
+
+    monkeypatch.setattr(storage.cluster, "read_point", check_leader)
     threads = [threading.Thread(target=commit) for _ in range(4)]
     for thread in threads:
         thread.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import raftstorage.client as rc
@@ -21,12 +22,9 @@ from tests.unit.conftest import run_in_loop
 OID = b"\0" * 7 + b"\1"
 
 
-@pytest.fixture
-def impatient(storage: ClientStorage) -> ClientStorage:
-    """A storage with short timeouts. They are set after connecting, which can be slow on a busy machine."""
-    storage.cluster.wait_timeout = storage.cluster.commit_timeout = 0.5
-    storage.delivery_timeout = 0.2
-    return storage
+def short_commit_timeout(storage: ClientStorage) -> Any:
+    """Return a context manager for a call that must time out. Other calls keep the storage's longer timeout."""
+    return mock.patch.object(storage.cluster, "commit_timeout", 0.5)
 
 
 def voted(storage: ClientStorage, serial: bytes = z64) -> TransactionMetaData:
@@ -51,14 +49,14 @@ def left_open(cluster: Any, storage: ClientStorage) -> rc.CommitOutcomeUnknown:
     transaction = voted(storage)
     cluster.nodes[1].lose_response_to = "finish"
     refuse(cluster, *[pb.LEADERSHIP_LOST] * 100)
-    with pytest.raises(rc.CommitOutcomeUnknown) as caught:
+    with short_commit_timeout(storage), pytest.raises(rc.CommitOutcomeUnknown) as caught:
         storage.tpc_finish(transaction)
     run_in_loop(cluster.fail_next.clear)
     return caught.value
 
 
-def test_unknown_outcome_is_not_retried_automatically(cluster: Any, impatient: ClientStorage) -> None:
-    unknown = left_open(cluster, impatient)
+def test_unknown_outcome_is_not_retried_automatically(cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(cluster, storage)
     assert not would_be_retried(unknown)
     assert not isinstance(unknown, rc.ClientDisconnected), (
         "ClientDisconnected would imply that nothing was committed"
@@ -67,46 +65,47 @@ def test_unknown_outcome_is_not_retried_automatically(cluster: Any, impatient: C
 
 
 @pytest.mark.parametrize("reason", [pb.BUSY, pb.STORAGE_FULL, pb.NOT_LEADER])
-def test_outcome_stays_unknown_if_the_query_is_refused(
-    cluster: Any, impatient: ClientStorage, reason: int
-) -> None:
-    unknown = left_open(cluster, impatient)
+def test_outcome_stays_unknown_if_the_query_is_refused(cluster: Any, storage: ClientStorage, reason: int) -> None:
+    unknown = left_open(cluster, storage)
     refuse(cluster, *[reason] * 1000)
-    with pytest.raises(rc.CommitOutcomeUnknown) as caught:
-        impatient.commit_outcome(unknown)
+    with short_commit_timeout(storage), pytest.raises(rc.CommitOutcomeUnknown) as caught:
+        storage.commit_outcome(unknown)
     run_in_loop(cluster.fail_next.clear)
-    assert impatient.commit_outcome(caught.value) == cluster.last
+    assert storage.commit_outcome(caught.value) == cluster.last
     assert len(cluster.records[OID]) == 1
 
 
-def test_outcome_stays_unknown_if_no_node_is_reachable(cluster: Any, impatient: ClientStorage) -> None:
-    unknown = left_open(cluster, impatient)
+def test_outcome_stays_unknown_if_no_node_is_reachable(cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(cluster, storage)
     cluster.stop()
-    with pytest.raises(rc.CommitOutcomeUnknown) as caught:
-        impatient.commit_outcome(unknown)
+    with short_commit_timeout(storage), pytest.raises(rc.CommitOutcomeUnknown) as caught:
+        storage.commit_outcome(unknown)
     assert caught.value.transaction_id == unknown.transaction_id
 
 
 def test_commit_is_not_retried_if_earlier_invalidations_do_not_arrive(
-    cluster: Any, impatient: ClientStorage
+    cluster: Any, storage: ClientStorage
 ) -> None:
     for node in cluster.nodes.values():
         run_in_loop(lambda node=node: setattr(node, "held", []))
-    transaction = voted(impatient)
+    transaction = voted(storage)
     callback_tids: list[bytes] = []
-    with pytest.raises(rc.CommitOutcomeUnknown, match="committed, but") as caught:
-        impatient.tpc_finish(transaction, callback_tids.append)
+    with (
+        mock.patch.object(storage, "delivery_timeout", 0.2),
+        pytest.raises(rc.CommitOutcomeUnknown, match="committed, but") as caught,
+    ):
+        storage.tpc_finish(transaction, callback_tids.append)
     assert not would_be_retried(caught.value)
     assert callback_tids == [], "connections would begin at a tid whose predecessors are missing"
     for node in cluster.nodes.values():
         run_in_loop(node.release_held)
-    assert impatient.commit_outcome(caught.value) == cluster.last
+    assert storage.commit_outcome(caught.value) == cluster.last
     assert len(cluster.records[OID]) == 1
 
 
-def test_object_database_can_query_the_outcome(cluster: Any, impatient: ClientStorage) -> None:
-    unknown = left_open(cluster, impatient)
-    db = rc.open(impatient)
+def test_object_database_can_query_the_outcome(cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(cluster, storage)
+    db = rc.open(storage)
     assert db.commit_outcome(unknown) == cluster.records[OID][0][0]
     assert len(cluster.records[OID]) == 1
 
