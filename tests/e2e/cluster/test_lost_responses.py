@@ -95,6 +95,17 @@ def to_the_embedded_node(patch: pytest.MonkeyPatch, point: str, on_fault: Callab
     patch.setattr(LocalReplicas, "finish", finish)
 
 
+def open_direct_stream(storage: Any) -> bool:
+    """Return whether a direct stream to the leader is open, and otherwise start to open a stream.
+
+    The client gives up a slow connection attempt, and makes the next attempt only after another call.
+    """
+    pool, leader = storage.cluster._direct, storage.cluster.context.table.leader()
+    if leader is not None:
+        pool.open_in_background(leader.address)
+    return any(stream.replica is leader for stream in pool._idle.copy())
+
+
 @pytest.fixture
 def db_address(tmp_path: Path, shared_cluster: LocalCluster, inject: Break) -> Iterator[str]:
     directory = f"embedded:{tmp_path}/db"
@@ -124,7 +135,7 @@ def test_commit_is_applied_once_and_reported_correctly(
     oid = storage.new_oid()
     old = commit(storage, {oid: (z64, b"old")})
     if inject in (on_direct_stream, to_another_process):
-        wait_for(lambda: storage.cluster._direct._idle, "a direct stream")
+        wait_for(lambda: open_direct_stream(storage), "a direct stream to the leader")
     broken = []
 
     def on_fault() -> None:

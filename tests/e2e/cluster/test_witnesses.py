@@ -1,8 +1,11 @@
 """Read barriers with witnesses, on real nodes."""
 
-import pytest
+import itertools
+
 from raftstorage.client import open as open_database
 from raftstorage.client.routing.witnesses import WitnessedBarrier
+
+from tests.support.polling import wait_for
 
 
 def test_a_transaction_sees_the_latest_commit_without_a_heartbeat_round(shared_cluster, monkeypatch):
@@ -15,13 +18,17 @@ def test_a_transaction_sees_the_latest_commit_without_a_heartbeat_round(shared_c
 
     monkeypatch.setattr(WitnessedBarrier, "confirm_tid", observe)
     with open_database(shared_cluster.addresses) as writer, open_database(shared_cluster.addresses) as reader:
-        for number in range(1000):  # the direct streams open in the background
+        numbers = itertools.count()
+
+        def write_and_read():
+            number = next(numbers)
             with writer.transaction() as connection:
                 connection.root["witnessed"] = number
             witnessed.clear()
             with reader.transaction() as connection:
                 assert connection.root["witnessed"] == number
-            if witnessed:
-                assert witnessed[0] == writer.storage.lastTransaction()
-                return
-    pytest.fail("no barrier was confirmed by a witness")
+            return witnessed
+
+        # The direct streams open in the background, and are not used for some seconds after a slow response.
+        wait_for(write_and_read, "a barrier that a witness confirms", interval=0)
+        assert witnessed[0] == writer.storage.lastTransaction()
