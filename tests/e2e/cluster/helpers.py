@@ -1,4 +1,4 @@
-"""Helpers that fill a database and wait for log compaction."""
+"""A cluster with a stable leader, and helpers that fill a database and wait for log compaction."""
 
 from __future__ import annotations
 
@@ -9,11 +9,30 @@ from typing import Any
 from raftstorage.ops.local import LocalCluster
 from ZODB.utils import z64
 
-from tests.e2e.membership import (
-    eventually,
-)
+from tests.e2e.membership import eventually, transfer_leadership
+from tests.e2e.nodes import wait_until_leading
+from tests.support.commands import ForkedCluster
 
 MIB = 1 << 20
+#: An election timeout of at least 2.5 s, which outlasts the stalls of a busy machine.
+STABLE_ELECTION_TICKS = 50
+
+
+class StableCluster(ForkedCluster):
+    """Three nodes, of which node 0 is the leader and keeps its leadership if the machine stalls a node.
+
+    Only node 2 has the default election timeout, so that the first election is quick. It cannot win a later
+    election, because the other nodes refuse their votes until their own timeouts have expired.
+    """
+
+    def command(self, i: int) -> list[str]:
+        return [*super().command(i), *([] if i == 2 else [f"--election-ticks={STABLE_ELECTION_TICKS}"])]
+
+    def wait_ready(self, timeout: float = 30.0) -> int:
+        super().wait_ready(timeout)
+        transfer_leadership(self, 0)
+        wait_until_leading(self.address(0))
+        return super().wait_ready(timeout)
 
 
 def fill_database(storage: Any, commit: Callable[..., bytes], mib: int) -> dict[bytes, tuple[bytes, bytes]]:

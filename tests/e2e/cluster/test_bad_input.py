@@ -19,7 +19,7 @@ from ZODB.tests.MinPO import MinPO
 from ZODB.tests.StorageTestBase import zodb_pickle
 from ZODB.utils import maxtid, p64, z64
 
-from tests.support.commands import ForkedCluster
+from tests.e2e.cluster.helpers import StableCluster
 
 LEASE_MS = 400
 MAX_RECORD = 10_000
@@ -31,7 +31,7 @@ ID = b"0123456789abcdef"
 def small_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A cluster with a small record limit and short leases."""
     directory = tmp_path_factory.mktemp("bad-input")
-    with ForkedCluster(nodes=3, directory=directory, max_record_bytes=MAX_RECORD, lease_ms=LEASE_MS) as cluster:
+    with StableCluster(nodes=3, directory=directory, max_record_bytes=MAX_RECORD, lease_ms=LEASE_MS) as cluster:
         yield cluster
         logs = [cluster.log_path(i).read_text() for i in range(3)]
     assert not any("Traceback" in log for log in logs), logs  # bad input must not cause a traceback

@@ -13,6 +13,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import maxtid, p64, z64
 
+from tests.e2e.cluster.helpers import STABLE_ELECTION_TICKS
+
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
@@ -95,16 +97,18 @@ def test_leader_killed_while_finishing(
     writers.check()
 
 
-def test_terminated_leader_transfers_leadership(cluster: LocalCluster, start_writers: Callable[..., Any]) -> None:
+def test_terminated_leader_transfers_leadership(
+    start_cluster: Callable[..., LocalCluster], start_writers: Callable[..., Any]
+) -> None:
+    cluster = start_cluster(election_ticks=STABLE_ELECTION_TICKS)
     with start_writers(2, cluster.addresses) as writers:
         for _ in range(3):
             writers.more(10)
             leader = cluster.leader(timeout=30)
             term = cluster.status(leader).term
             assert cluster.stop(leader) == 0
-            # There is already a new leader, because leadership was transferred without an election timeout.
-            new_leader = cluster.leader()
-            assert new_leader is not None
+            # Without a transfer, there would be no leader until an election timeout has expired.
+            new_leader = cluster.leader(timeout=1.0)
             assert cluster.status(new_leader).term == term + 1
             writers.more(3)
             cluster.start(leader)

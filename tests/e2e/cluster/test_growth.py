@@ -14,7 +14,7 @@ from raftstorage.node.snapshots.install import current_database
 from raftstorage.ops.local import ClusterError, LocalCluster
 from ZODB.utils import maxtid, z64
 
-from tests.e2e.cluster.helpers import MIB, fill_database, wait_for_log_compaction
+from tests.e2e.cluster.helpers import MIB, StableCluster, fill_database, wait_for_log_compaction
 from tests.e2e.membership import (
     SECONDS,
     add_member,
@@ -146,7 +146,7 @@ def test_a_follower_that_missed_the_log_installs_a_snapshot(
     tmp_path: Path,
 ) -> None:
     """The snapshot includes blobs that are stored in log segments."""
-    cluster = start_cluster(log_keep_mib=0)
+    cluster = start_cluster(kind=StableCluster, log_keep_mib=0)
     storage = open_storage(cluster.addresses, blob_dir=tmp_path / "blobs")
     written = fill_database(storage, commit, 1)
     lagging = (cluster.leader(timeout=SECONDS) + 1) % 3
@@ -174,7 +174,8 @@ def test_a_follower_that_missed_the_log_installs_a_snapshot(
     session.close()
     # A new node, which does not even have a membership, also receives a snapshot.
     fresh = add_member(cluster)
-    assert events(metrics(cluster.metrics_address(fresh)), "installed") == 1
+    page = cluster.metrics_address(fresh)
+    assert wait_for(lambda: events(metrics(page), "installed"), "the new node to count its snapshot") == 1
     wait_for(lambda: cluster.status(fresh).last_tid == storage.lastTransaction(), "the new node to catch up")
     storage.close()
     assert not list(cluster.node_directory(lagging).glob("removed-*"))
@@ -189,7 +190,7 @@ def test_follower_is_killed_repeatedly_during_a_snapshot_transfer(
     commit: Callable[..., bytes],
     wait_for: Callable[..., Any],
 ) -> None:
-    cluster = start_cluster(log_keep_mib=0, snapshot_mib_per_second=4)
+    cluster = start_cluster(kind=StableCluster, log_keep_mib=0, snapshot_mib_per_second=4)
     storage = open_storage(cluster.addresses)
     lagging = (cluster.leader(timeout=SECONDS) + 1) % 3
     last = cluster.status(lagging).last_index

@@ -19,6 +19,7 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
 from ZODB.utils import maxtid, p64, z64
 
+from tests.e2e.cluster.helpers import StableCluster
 from tests.e2e.command_helpers import raftstorage
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def test_nodes_never_load_a_pickle(
     raw: Callable[..., Any],
     wait_for: Callable[..., Any],
 ) -> None:
-    cluster = start_cluster()
+    cluster = start_cluster(kind=StableCluster)
     leader = raw(cluster.address(cluster.leader(timeout=30)))
     tids = []
     for n, data in enumerate(PICKLES):
@@ -92,7 +93,7 @@ def test_nodes_never_load_a_pickle(
             for i in range(3):
                 cluster.kill(i)
             cluster.start_all()
-            cluster.leader(timeout=60)
+            cluster.wait_ready(60)
             wait_for(lambda: all(cluster.status(i).last_tid == tids[-1] for i in range(3)), "replicas to catch up")
         for i in range(3):
             read_everything(raw(cluster.address(i)), tids)

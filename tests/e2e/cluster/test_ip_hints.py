@@ -14,6 +14,7 @@ from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport import dialing
 
+from tests.e2e.membership import eventually
 from tests.support.commands import ForkedProcess
 
 
@@ -44,7 +45,10 @@ def test_commits_continue_when_only_nodes_with_outdated_names_remain(
         start(3)
         wait_for(lambda: dialing.ip_hint(f"localhost:{ports[3]}"), "a hint for the node that started last")
         direct = [f"{ips[node]}:{ports[node]}" for node in ports]
-        members.call_leader(direct, 60, "TransferLeader", pb.TransferLeaderRequest(to_node=3))
+        transfer = pb.TransferLeaderRequest(to_node=3)
+        eventually(  # a transfer times out if the new node needs more than an election timeout to catch up
+            lambda: members.call_leader(direct, 60, "TransferLeader", transfer).leader_id == 3, "node 3 to lead"
+        )
         second.kill()
         with db.transaction() as connection:
             connection.root()["answer"] = 42

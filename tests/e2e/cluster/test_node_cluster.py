@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import grpc
@@ -18,7 +18,18 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 from ZODB.utils import z64
 
+from tests.e2e.cluster.helpers import StableCluster
 from tests.e2e.nodes import SECONDS, commit_something
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(
+    make_disk_directory: Callable[..., Any], end_cluster: Callable[[LocalCluster], None]
+) -> Iterator[LocalCluster]:
+    """A cluster whose leader changes only on request."""
+    with make_disk_directory() as directory, StableCluster(nodes=3, directory=directory / "cluster") as cluster:
+        yield cluster
+        end_cluster(cluster)
 
 
 def test_status_describes_the_cluster(shared_cluster: LocalCluster, wait_for: Callable[..., Any]) -> None:
@@ -131,11 +142,12 @@ def test_the_metrics_page(shared_cluster: LocalCluster, wait_for: Callable[..., 
 
 
 def test_a_paused_node_comes_back_without_disturbing_the_leader(
-    cluster: LocalCluster, wait_for: Callable[..., Any]
+    start_cluster: Callable[..., LocalCluster], wait_for: Callable[..., Any]
 ) -> None:
+    cluster = start_cluster(kind=StableCluster)
     leader = cluster.leader(timeout=SECONDS)
     term = cluster.status(leader).term
-    paused = (leader + 1) % 3
+    paused = 2  # the node with the default election timeout
     os.kill(cluster.pid(paused), signal.SIGSTOP)
     # The kernel keeps the stopped process's connections open.
     wait_for(
@@ -144,7 +156,7 @@ def test_a_paused_node_comes_back_without_disturbing_the_leader(
     )
     commit_something(cluster.address(leader), calls=30)
     last_index = cluster.status(leader).last_index
-    some_timeouts = 3 * 20 * 0.05  # three times the longest election timeout
+    some_timeouts = 3 * 20 * 0.05  # three times the paused node's longest election timeout
     elected = "an election, which must not happen"
     with pytest.raises(AssertionError, match="timed out after"):
         wait_for(lambda: cluster.status(leader).term != term, elected, timeout=some_timeouts)
