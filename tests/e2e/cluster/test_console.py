@@ -11,6 +11,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -55,6 +56,10 @@ class Terminal:
     def press(self, key: bytes) -> int:
         """Press a key that ends the process, and return its exit status."""
         os.write(self._ours, key)
+        # Read until the process closes the terminal, because it blocks once its unread frames fill the buffer.
+        with suppress(OSError):
+            while os.read(self._ours, 1 << 16):
+                pass
         return self.process.wait(SECONDS)
 
 
@@ -75,7 +80,8 @@ def test_page_updates_automatically_when_nodes_fail(
 
         browser.open(f"http://{cluster.metrics_address(0)}/")
         wait_for(lambda: sorted(roles().values()) == ["follower", "follower", "leader"], "three nodes", SECONDS)
-        assert browser.run("document.querySelectorAll('#chart path').length") == 2
+        paths = "document.querySelectorAll('#chart path').length"
+        assert wait_for(lambda: browser.run(paths), "the chart's first sample", SECONDS) == 2
         browser.set_viewport(360, 800)
         assert browser.run("document.documentElement.scrollWidth") == 360, (
             "the page is wider than a phone's screen"
