@@ -21,7 +21,7 @@ from raftstorage.client.collections import Collection, auto, between, nocase, st
 from raftstorage.ops.local import LocalCluster
 from ZODB.blob import is_blob_record
 
-from tests.e2e.membership import SECONDS, raftstorage, wait_until_settled
+from tests.e2e.membership import SECONDS, eventually, raftstorage, wait_until_settled
 from tests.e2e.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
 from tests.e2e.upgrades.campaign import Plan, run
 from tests.support.commands import ForkedCluster
@@ -84,7 +84,9 @@ def test_cluster_directories_open_intact_and_get_a_timeline_id(release: str, tmp
     with ForkedCluster(nodes=3, directory=directory) as cluster:
         check(release, "cluster", ClientStorage(cluster.addresses, blob_dir=blobs))
         wait_until_settled(cluster)
-        assert len({cluster.status(i).history for i in range(3)} - {""}) == 1
+        eventually(
+            lambda: len({cluster.status(i).history for i in range(3)} - {""}) == 1, "one timeline id on all nodes"
+        )
 
 
 @pytest.mark.parametrize(

@@ -170,6 +170,7 @@ def test_the_level_rises_when_the_last_old_node_is_upgraded(
     wait_until_settled(cluster, level=FEATURE_LEVEL)
     oid, tid = commit_new(storage, b"the newest level")
     assert storage.loadBefore(oid, maxtid) == (b"the newest level", tid, None)
+    wait_for(lambda: cluster.status(old).last_tid == tid, "the upgraded node to apply the new level")
 
     # A downgrade is refused, because the log may now contain entries that the old software cannot apply.
     cluster.kill(old)
