@@ -51,6 +51,8 @@ class Nodes:
         self.options[number] = replace(self.options[number], **changes)
         self.nodes[number] = Node(self.options[number], fatal=fatal)
         self.run(self.nodes[number].start())
+        # With these short ticks, a leader would step aside if the host delayed one sync by 0.4 s.
+        self.nodes[number].driver._core.outbox.tick = lambda: None
 
     def stop(self, number: int) -> None:
         self.run(self.nodes.pop(number).stop())

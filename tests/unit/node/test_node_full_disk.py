@@ -26,6 +26,15 @@ from tests.unit.node.service.harness import Client
 
 pytestmark = pytest.mark.integration
 
+#: So long that a slow sync neither causes an election nor makes a leadership transfer time out.
+ELECTION_TICKS = 1000
+
+
+@pytest.fixture(autouse=True)
+def no_periodic_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A concurrent poll could overwrite the result of a test's poll, or start its leadership transfer."""
+    monkeypatch.setattr("raftstorage.node.datadir.disk_space.POLL_INTERVAL_SECONDS", 3600)
+
 
 @asynccontextmanager
 async def nodes(directory: Path, count: int, reserve: int = 0) -> AsyncIterator[dict[int, Node]]:
@@ -37,6 +46,7 @@ async def nodes(directory: Path, count: int, reserve: int = 0) -> AsyncIterator[
                 directory / str(number),
                 members,
                 tick_ms=20,
+                election_ticks=ELECTION_TICKS,
                 metrics="127.0.0.1:0",
                 disk_reserve_bytes=reserve,
             ),
@@ -48,6 +58,11 @@ async def nodes(directory: Path, count: int, reserve: int = 0) -> AsyncIterator[
         for node in found.values():
             await node.start()
             close.push_async_callback(node.stop)
+        if count > 1:
+            await until(
+                lambda: all(map(found[1]._peers.is_connected, found.keys() - {1})), lambda: asyncio.sleep(0.01)
+            )
+            found[1].driver._core.elapsed = 2 * ELECTION_TICKS  # starts the first election
         yield found
 
 

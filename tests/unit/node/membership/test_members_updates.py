@@ -105,7 +105,7 @@ def test_a_former_leader_reports_no_problems(tmp_path: Path) -> None:
             await members.reconcile()
             await members.reconcile()
             assert members.problems()
-            await cluster[leader].transfer_leader(0)
+            await cluster[leader].transfer_leader(0, timeout=30)
             assert members.problems() == []
 
     run(work())

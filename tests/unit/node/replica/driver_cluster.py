@@ -7,6 +7,7 @@ import random
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -115,8 +116,17 @@ class Cluster:
                 rng=random.Random(node),
                 clock=clock,
             )
+            driver._core.tick = partial(self._tick_unless_writing, driver._core.tick)
             self.applied[node] = seen = []
             driver.on_applied.append(lambda batch, seen=seen: seen.extend(entry for entry, _ in batch))
+
+    def _tick_unless_writing(self, tick: Callable[[], None]) -> None:
+        """Stop Raft's clock during log writes that the test does not hold back.
+
+        Otherwise a sync that the host delays by 0.2 s would cause a leader change.
+        """
+        if not any(self[node].pending_io.writes.items and wal.gate.is_set() for node, wal in self.wals.items()):
+            tick()
 
     def __getitem__(self, node: int) -> Driver:
         return self.network.drivers[node]

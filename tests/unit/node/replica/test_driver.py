@@ -221,6 +221,7 @@ def test_a_partitioned_node_confirms_no_read_until_it_reconnects(tmp_path: Path)
             assert new is not deposed
             index = new.propose(COMMAND)
             await new.wait_applied(index)
+            await until(lambda: not deposed.leader, deposed.wait_for_role_change)
             with pytest.raises(LeadershipLost):
                 await deposed.read_barrier(1.0)
             assert not barrier.done()
@@ -357,6 +358,7 @@ def test_a_congested_engine_is_not_written_and_the_node_keeps_running(tmp_path: 
             before = leader.applied_index
             leader.engine.state.store.is_write_stalled = True  # type: ignore[attr-defined]
             last = leader.propose_many([COMMAND] * 10) + 9
+            await until(lambda: leader.commit_index == last, lambda: asyncio.sleep(TICK))
             with pytest.raises(TimeoutError):
                 await leader.wait_applied(last, timeout=10 * TICK)
             assert (leader.applied_index, leader.commit_index, leader.role) == (before, last, Role.LEADER)

@@ -37,7 +37,8 @@ def test_missed_entries_are_sent_over_many_loop_iterations(tmp_path: Path) -> No
             leader._core.take_output = next_output  # type: ignore[assignment,method-assign]
             cluster.network.carry = carry  # type: ignore[method-assign]
             cluster.network.cut.clear()
-            await follower.wait_applied(last + 399)
+            for node in (1, 2, 3):
+                await cluster[node].wait_applied(last + 399)
             assert sum(sent.values()) >= 400
             assert max(sent.values()) <= 8
             assert cluster.applied[1] == cluster.applied[2] == cluster.applied[3]
