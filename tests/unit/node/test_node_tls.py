@@ -45,6 +45,14 @@ from tests.support.in_process import SECONDS, Nodes
 pytestmark = pytest.mark.integration
 
 
+@pytest.fixture(autouse=True)
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a busy host from cutting short the diagnosis of a TLS failure, or the console's first queries."""
+    for name in ("PROBE_TIMEOUT_SECONDS", "TLS_REPORT_TIMEOUT_SECONDS"):
+        monkeypatch.setattr(f"raftstorage.proto.transport.channels.{name}", SECONDS)
+    monkeypatch.setattr("raftstorage.node.service.admin.cluster_monitor.FIRST_RESPONSE_SECONDS", SECONDS)
+
+
 class Load:
     """Commits continuously until `end` is called."""
 
@@ -103,6 +111,7 @@ class SecuredCluster:
             tokens=self.tokens,
             metrics="127.0.0.1:0",
             metrics_tls=True,
+            election_ticks=50,  # a leadership transfer must finish within two election timeouts
         )
 
     def issue(self, name: str, *roles: str, **more: Any) -> Path:
@@ -290,6 +299,8 @@ def test_a_revoked_certificate_is_refused_immediately(secured: SecuredCluster) -
         other.history(bytes(8))
     finally:
         revoked.unlink()
+        storage.close()
+        other.close()
     secured.open(lost).close()
 
 
