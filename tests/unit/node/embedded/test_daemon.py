@@ -35,6 +35,8 @@ from tests.unit.node.embedded.other_process import Count, sharing
 pytestmark = pytest.mark.integration
 
 Wait = Callable[..., Any]
+#: Keeps another process from passing the directory to a daemon.
+KEEP_OWNERSHIP = "from raftstorage.node.embedded import ownership; ownership.SHARED_USE_SECONDS = 600"
 
 
 def owner(address: str) -> int | None:
@@ -100,14 +102,16 @@ def test_a_new_zodb_transaction_sees_the_latest_commit_of_another_process(db_add
 
 def test_no_transaction_begins_from_cached_state_while_the_owner_is_down(db_address: str) -> None:
     """Another process may have committed meanwhile, for example after the owner was killed."""
-    with sharing(db_address) as other:
+    with sharing(db_address, KEEP_OWNERSHIP) as other:
         assert other.ask("count n") == "1"
-        with open_database(db_address, wait_timeout=1) as db:
+        with open_database(db_address) as db:
             assert db.run(lambda connection: connection.root["n"].n) == 1
             other.process.send_signal(signal.SIGSTOP)
             os.waitpid(other.process.pid, os.WUNTRACED)
+            db.storage.cluster.wait_timeout = 1.0
             with pytest.raises(ClientDisconnected), db.transaction():
                 pytest.fail("a transaction began while the owner was down")
+            db.storage.cluster.wait_timeout = 60.0
             other.process.send_signal(signal.SIGCONT)
             assert other.ask("count n") == "2"
             assert db.run(lambda connection: connection.root["n"].n) == 2
@@ -116,9 +120,7 @@ def test_no_transaction_begins_from_cached_state_while_the_owner_is_down(db_addr
 def test_a_commit_to_an_unresponsive_owner_waits_for_one_timeout_only(
     db_address: str, wait_for: Wait, monkeypatch: Any
 ) -> None:
-    with sharing(
-        db_address, "from raftstorage.node.embedded import ownership; ownership.SHARED_USE_SECONDS = 600"
-    ) as other:
+    with sharing(db_address, KEEP_OWNERSHIP) as other:
         assert other.ask("count n") == "1"
         with open_database(db_address, commit_timeout=1) as db:
             cluster, given = db.storage.cluster, []

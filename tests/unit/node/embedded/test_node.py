@@ -476,7 +476,7 @@ def test_a_nearly_full_disk_rejects_writes_but_allows_reads(
 
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.disk_usage", measure)
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.POLL_INTERVAL_SECONDS", 0.05)
-    db = ZODB.DB(ClientStorage(db_address, wait_timeout=1.0, commit_timeout=1.0))
+    db = ZODB.DB(ClientStorage(db_address))
 
     def write(number: int) -> None:
         with db.transaction() as connection:
@@ -487,12 +487,13 @@ def test_a_nearly_full_disk_rejects_writes_but_allows_reads(
     while polls.get(timeout=60) != 10:
         pass
     polls.get(timeout=60)  # the second measurement shows that the first one was processed
+    db.storage.cluster.wait_timeout = db.storage.cluster.commit_timeout = 1.0
     with pytest.raises(StorageFull):
         write(2)
+    db.storage.cluster.wait_timeout = db.storage.cluster.commit_timeout = 60.0
     with db.transaction() as connection:
         assert connection.root()["number"] == 1
     free[0] = 1 << 40
-    db.storage.cluster.wait_timeout = db.storage.cluster.commit_timeout = 60.0
     write(3)
     db.close()
     db = ZODB.DB(ClientStorage(db_address))

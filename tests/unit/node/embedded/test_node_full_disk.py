@@ -32,8 +32,9 @@ def test_a_pack_frees_space_on_a_full_disk(db_address: str, monkeypatch: pytest.
 
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.disk_usage", measure)
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.POLL_INTERVAL_SECONDS", 0.05)
-    storage = ClientStorage(db_address, wait_timeout=2.0)
+    storage = ClientStorage(db_address)
     oid, serial = storage.new_oid(), z64
+    storage.cluster.wait_timeout = 2.0
     with pytest.raises(StorageFull):
         for _ in range(DISK // MIB):
             meta = TransactionMetaData()
@@ -41,9 +42,9 @@ def test_a_pack_frees_space_on_a_full_disk(db_address: str, monkeypatch: pytest.
             storage.store(oid, serial, os.urandom(4 * MIB), "", meta)
             storage.tpc_vote(meta)
             serial = storage.tpc_finish(meta)
+    storage.cluster.wait_timeout = 60.0
     storage.tpc_abort(meta)
     storage.pack(time.time(), None, gc=False)
-    storage.cluster.wait_timeout = 60.0
     for _ in range(5):
         commit_new(storage, os.urandom(4 * MIB))
     storage.close()

@@ -77,7 +77,7 @@ def test_a_disk_that_filled_up_while_idle_rejects_writes(
         return DiskUsage(free, 1 << 40)
 
     monkeypatch.setattr("raftstorage.node.datadir.disk_space.disk_usage", measure)
-    db = ZODB.DB(ClientStorage(db_address, wait_timeout=0.5, commit_timeout=0.5))
+    db = ZODB.DB(ClientStorage(db_address))
 
     def write(number: int) -> None:
         with db.transaction() as connection:
@@ -86,10 +86,12 @@ def test_a_disk_that_filled_up_while_idle_rejects_writes(
     write(1)
     wait_for(lambda: is_idle(db_address), "the node to enter idle mode")
     free = 0
+    db.storage.cluster.wait_timeout = db.storage.cluster.commit_timeout = 0.5
     with pytest.raises(StorageFull):
         write(2)
     wait_for(lambda: is_idle(db_address), "the node to enter idle mode again")
     free = 1 << 40
+    db.storage.cluster.commit_timeout = 60.0  # this commit includes a sync
     write(3)
     db.close()
 
