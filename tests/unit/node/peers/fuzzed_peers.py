@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from collections.abc import Coroutine
 from contextlib import ExitStack
@@ -13,6 +12,7 @@ from typing import Any
 import grpc
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
+from raftstorage.ops.local import free_ports
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import raft_pb2 as pb
 
@@ -27,11 +27,7 @@ class Fuzzed:
     def __init__(self, directory: Path, stack: ExitStack) -> None:
         self.runner = stack.enter_context(asyncio.Runner())
         self.problems = Problems()
-        with ExitStack() as ports:
-            sockets = [ports.enter_context(socket.socket()) for _ in range(3)]
-            for each in sockets:
-                each.bind(("127.0.0.1", 0))
-            members = {number: f"127.0.0.1:{each.getsockname()[1]}" for number, each in enumerate(sockets, 1)}
+        members = {number: f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
         self.nodes = [
             Node(NodeOptions(number, directory / str(number), members, tick_ms=20), fatal=self.problems.fatal)
             for number in (2, 3)
@@ -76,15 +72,18 @@ class Fuzzed:
 
         async def serve() -> None:
             await self.witnesses[0].serves_in_time(self._leader)
-            committed = max(node.driver.commit_index for node in self.nodes)
-            for node in self.nodes:
-                await node.driver.wait_applied(committed)
+            # The leader may commit a membership update at any time, so compare without yielding to the loop.
+            drivers = [node.driver for node in self.nodes]
+            while len({driver.applied_index for driver in drivers}) > 1:
+                applied = max(driver.applied_index for driver in drivers)
+                for driver in drivers:
+                    await driver.wait_applied(applied)
+            for witness, node in zip(self.witnesses, self.nodes, strict=True):
+                assert len(witness.replay(node)) == self.witnesses[0].probes - before
+            assert len({driver.engine.digest() for driver in drivers}) == 1
 
         before = self.witnesses[0].probes
         self.run(serve())
-        for witness, node in zip(self.witnesses, self.nodes, strict=True):
-            assert len(witness.replay(node)) == self.witnesses[0].probes - before
-        assert len({node.driver.engine.digest() for node in self.nodes}) == 1
         assert not self.problems.found, self.problems.found.pop()
 
     def hello(self, to: int, **changes: Any) -> bytes:
