@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack
 from pathlib import Path
 from unittest import mock
 
@@ -22,6 +22,11 @@ async def settle(node: ServingNode) -> None:
     """Wait until the store's background work has finished."""
     while node.store._cleanup_tasks:
         await asyncio.gather(*node.store._cleanup_tasks)
+
+
+def stopped_clock() -> AbstractContextManager[object]:
+    """Stop the store's clock, so that no snapshot expires within the block, however long it takes."""
+    return mock.patch("raftstorage.node.snapshots.sender._now", return_value=asyncio.get_running_loop().time())
 
 
 def test_a_stream_is_a_manifest_and_all_files(tmp_path: Path) -> None:
@@ -149,12 +154,14 @@ def test_a_receiver_that_gives_up_waiting_finds_the_snapshot_later(tmp_path: Pat
 
 def test_unused_snapshots_are_removed(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
-        first, _ = await node.take()
-        assert node.directories() == [first.snapshot_id]
+        with stopped_clock():
+            first, _ = await node.take()
+            assert node.directories() == [first.snapshot_id]
         await until(lambda: not node.directories())
         assert node.store._snapshots == {}
-        second, _ = await node.take()
-        assert node.directories() == [second.snapshot_id]
+        with stopped_clock():
+            second, _ = await node.take()
+            assert node.directories() == [second.snapshot_id]
 
     served(tmp_path, work, max_age_seconds=0.1, linger_seconds=0.0)
 
@@ -162,10 +169,12 @@ def test_unused_snapshots_are_removed(tmp_path: Path) -> None:
 def test_snapshot_with_readers_is_kept_regardless_of_age(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
         chunks = stream_snapshot(node.store, "2", pb.SnapshotRequest())
-        first = (await anext(chunks)).manifest
+        with stopped_clock():
+            first = (await anext(chunks)).manifest
         await asyncio.sleep(0.02)
         node.index = 50
-        second, _ = await node.take("3")
+        with stopped_clock():
+            second, _ = await node.take("3")
         await asyncio.sleep(0.02)
         await settle(node)
         assert first.snapshot_id in node.directories()
@@ -183,8 +192,9 @@ def test_snapshot_with_readers_is_kept_regardless_of_age(tmp_path: Path) -> None
 def test_log_is_retained_for_a_while_after_a_stream_ends(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
         assert node.store.needed_index is None
-        await node.take()
-        assert node.store.needed_index == 10
+        with stopped_clock():
+            await node.take()
+            assert node.store.needed_index == 10
         await until(lambda: node.store.needed_index is None)
 
     served(tmp_path, work, linger_seconds=0.1)
@@ -199,9 +209,10 @@ def test_log_is_retained_while_a_snapshot_is_created(tmp_path: Path) -> None:
         assert node.store.needed_index == 10
         take.cancel()  # A receiver that gives up waiting will retry.
         await asyncio.gather(take, return_exceptions=True)
-        node.gate.set()
-        await until(lambda: node.events.events)
-        assert node.store.needed_index == 10
+        with stopped_clock():
+            node.gate.set()
+            await until(lambda: node.events.events)
+            assert node.store.needed_index == 10
         node.gate = None
         node.error = RuntimeError("no")
         node.index = 500  # The snapshot now lags by too many entries.
