@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from typing import Any, NoReturn
+from unittest import mock
 
 import grpc
 import pytest
@@ -271,6 +272,12 @@ async def world(
             await env.service.close()
     finally:
         await server.stop(0)
+
+
+def stopped_clock() -> AbstractContextManager[mock.Mock]:
+    """Stop the event loop's clock, so that nothing times out in the block. `return_value` is the time."""
+    loop = asyncio.get_running_loop()
+    return mock.patch.object(loop, "time", return_value=loop.time())
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:

@@ -11,7 +11,7 @@ from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.service.harness import oid, run, world
+from tests.unit.node.service.harness import oid, run, stopped_clock, world
 from tests.unit.node.service.messages import commit, hello, name, vote
 
 # ---- restoring --------------------------------------------------------------------------------------------
@@ -88,9 +88,10 @@ async def test_an_abandoned_restore_stops_blocking_later_ones() -> None:
             client = await hello(env)
             await client.ask(commit=commit(1, tid=tid(1)))
             env.space_level = SpaceLevel.LOW
-            assert (await client.ask(commit=commit(2, tid=tid(2)))).failure.reason == pb.STORAGE_FULL
-            env.space_level = SpaceLevel.AMPLE
-            assert (await client.ask(commit=commit(5, tid=tid(5)))).failure.reason == pb.BUSY
+            with stopped_clock():
+                assert (await client.ask(commit=commit(2, tid=tid(2)))).failure.reason == pb.STORAGE_FULL
+                env.space_level = SpaceLevel.AMPLE
+                assert (await client.ask(commit=commit(5, tid=tid(5)))).failure.reason == pb.BUSY
             await asyncio.sleep(0.3)
             assert (await client.ask(commit=commit(5, tid=tid(5)))).HasField("committed")
 

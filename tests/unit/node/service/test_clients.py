@@ -11,7 +11,7 @@ from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.service.harness import Client, oid, world
+from tests.unit.node.service.harness import Client, oid, stopped_clock, world
 
 A, B = b"a" * 16, b"b" * 16
 ME = {
@@ -35,9 +35,14 @@ def test_an_expired_lease_is_logged_with_its_client(caplog: pytest.LogCaptureFix
             hung, other = env.connect(), env.connect()
             await hung.hello(**ME)
             await other.hello()
-            await hung.ask(vote=vote(A, 1, 2))
-            assert env.service.clients.holds() == [], "a lock without waiters must not be listed"
-            await other.ask(vote=vote(B, 2))
+            with stopped_clock() as clock:
+                await hung.ask(vote=vote(A, 1, 2))
+                assert env.service.clients.holds() == [], "a lock without waiters must not be listed"
+                waits = await other.send(vote=vote(B, 2))
+                await other.ask(size=pb.Size())  # by then the vote has arrived
+                clock.return_value += 0.25
+                await other.answer(waits)
+                await other.ask(abort=pb.Abort(transaction_id=B))  # its own lease must not expire
             assert env.metric("expired_votes_total") == 1
             assert (await hung.ask(finish=pb.Finish(transaction_id=A))).failure.reason == pb.LEASE_EXPIRED
 

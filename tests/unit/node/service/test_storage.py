@@ -11,7 +11,7 @@ from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.service.harness import CLUSTER, ROOT, oid, run, world
+from tests.unit.node.service.harness import CLUSTER, ROOT, oid, run, stopped_clock, world
 
 
 @run
@@ -96,9 +96,10 @@ async def test_a_read_waits_for_its_tid_or_lags() -> None:
         later = (int.from_bytes(tid, "big") + 1).to_bytes(8, "big")
         load = pb.LoadBefore(oid=oid(1), before=b"\x7f" + b"\xff" * 7, at_least=later)
         assert (await client.ask(load_before=load)).failure.reason == pb.LAGGING
-        number = await client.send(load_before=load)
-        await client.ask(read_barrier=pb.ReadBarrier())
-        await writer.commit(2, 1, base=tid, data=b"new")
+        with stopped_clock():
+            number = await client.send(load_before=load)
+            await client.ask(read_barrier=pb.ReadBarrier())
+            await writer.commit(2, 1, base=tid, data=b"new")
         assert (await client.answer(number)).record.data == b"new"
         assert client.seen[-2].HasField("invalidations")
         missing = pb.LoadBefore(oid=oid(99), before=later)

@@ -13,7 +13,7 @@ from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.service.harness import ROOT, World, oid, run, world
+from tests.unit.node.service.harness import ROOT, World, oid, run, stopped_clock, world
 
 DAMAGED = EngineError("a damaged block")
 
@@ -72,9 +72,10 @@ def test_corruption_found_when_a_waiting_vote_is_retried_is_fatal(disconnects: b
             holder, waiter = env.connect(), env.connect()
             await holder.hello()
             await waiter.hello()
-            await holder.ask(vote=pb.Vote(transaction_id=b"h" * 16, transaction=body))
-            await waiter.send(vote=pb.Vote(transaction_id=b"w" * 16, transaction=body))
-            await waiter.ask(read_barrier=pb.ReadBarrier())  # by then the vote has arrived
+            with stopped_clock():
+                await holder.ask(vote=pb.Vote(transaction_id=b"h" * 16, transaction=body))
+                await waiter.send(vote=pb.Vote(transaction_id=b"w" * 16, transaction=body))
+                await waiter.ask(read_barrier=pb.ReadBarrier())  # by then the vote has arrived
             damage(env, "find_conflicts")
             if disconnects:
                 holder._call.cancel()

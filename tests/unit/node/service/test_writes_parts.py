@@ -22,7 +22,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.transaction_parts import split_transaction
 from tests.unit.node.engine.commands import run as commands
-from tests.unit.node.service.harness import Client, oid, run, world
+from tests.unit.node.service.harness import Client, oid, run, stopped_clock, world
 
 A, B = b"A" * 16, b"B" * 16
 
@@ -146,9 +146,10 @@ async def test_parts_are_dropped_on_disconnect_timeout_and_leadership_loss() -> 
         client, watcher = env.connect(), env.connect()
         await client.hello()
         await watcher.hello()
-        await client.send_parts(A, split_transaction(change(1), [1])[0])
-        await client.ask(size=pb.Size())
-        assert assembler.size
+        with stopped_clock():
+            await client.send_parts(A, split_transaction(change(1), [1])[0])
+            await client.ask(size=pb.Size())
+            assert assembler.size
         while assembler.size:
             await watcher.ask(size=pb.Size())
         late = await client.ask(vote=pb.Vote(transaction_id=A, parts=1))
@@ -161,13 +162,14 @@ async def test_parts_are_dropped_on_disconnect_timeout_and_leadership_loss() -> 
         refused = (await client.answer(number)).failure
         assert (refused.reason, refused.leader.address) == (pb.NOT_LEADER, "two:2")
         env.driver.become(Role.LEADER, 1)
-        await client.send_parts(B, split_transaction(change(1), [1])[0])
-        await client.ask(size=pb.Size())
-        assert assembler.size, "the parts must be buffered until the new leader is ready"
-        task = asyncio.create_task(client.ask(commit=pb.Commit(transaction_id=B, parts=1)))
-        await watcher.ask(read_barrier=pb.ReadBarrier())
-        env.driver.ready()
-        assert (await task).committed.tid
+        with stopped_clock():
+            await client.send_parts(B, split_transaction(change(1), [1])[0])
+            await client.ask(size=pb.Size())
+            assert assembler.size, "the parts must be buffered until the new leader is ready"
+            task = asyncio.create_task(client.ask(commit=pb.Commit(transaction_id=B, parts=1)))
+            await watcher.ask(read_barrier=pb.ReadBarrier())
+            env.driver.ready()
+            assert (await task).committed.tid
         await client.send_parts(A, split_transaction(change(1), [1])[0])
         await client.ask(size=pb.Size())
         client._call.cancel()
