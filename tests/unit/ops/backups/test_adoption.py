@@ -44,10 +44,15 @@ def start_copies(nodes, numbers, wait_for):
 
 def lead_in_turn(nodes, wait_for):
     """Make each node the leader, which starts a new timeline if it runs on a copy."""
-    for number, node in nodes.nodes.items():
-        if nodes.wait_for_leader() != number:
-            run("transfer-leader", "--to", number, "--addresses", nodes.addresses)
-        wait_for(lambda node=node: not node._members.restored, "the new timeline")
+
+    def has_led(number):
+        # A leader abandons a transfer after one election timeout, which is 0.2 s here.
+        if (leader := nodes.wait_for_leader()) != number:
+            nodes.call(lambda: nodes.nodes[leader].driver.start_transfer(number))
+        return leader == number and not nodes.nodes[number]._members.restored
+
+    for number in nodes.nodes:
+        wait_for(lambda number=number: has_led(number), f"node {number} to lead in a new timeline")
 
 
 @pytest.mark.parametrize("is_together", [True, False])
