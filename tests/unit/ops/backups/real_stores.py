@@ -8,7 +8,6 @@ import http.client
 import json
 import os
 import shutil
-import socket
 import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
@@ -19,6 +18,7 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
+from raftstorage.ops.local import free_ports
 
 CACHE = Path(__file__).resolve().parents[4] / ".cache"
 START_TIMEOUT_SECONDS = 120
@@ -31,11 +31,6 @@ def find_program(name, directory, advice):
     if found is None:
         pytest.skip(f"{name} is not installed: {advice}")
     return found
-
-
-def free_ports(count):
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 @contextmanager
