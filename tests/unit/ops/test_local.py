@@ -23,6 +23,7 @@ from raftstorage.ops.local import ClusterError, LocalCluster, free_ports
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
 from tests.support.certificates import Authority
+from tests.support.polling import wait_for
 
 pytestmark = pytest.mark.integration
 
@@ -84,7 +85,7 @@ def make(tmp_path: Path) -> Callable[..., Cluster]:
 
 def test_a_cluster_starts_responds_and_stops(make: Callable[..., Cluster], tmp_path: Path) -> None:
     with make(3, tmp_path / "c", lease_ms=500) as cluster:
-        assert cluster.leader() == 0
+        assert cluster.leader(timeout=30) == 0
         assert cluster.addresses == ",".join(cluster.address(i) for i in range(3))
         assert [cluster.status(i).node_id for i in range(3)] == [1, 2, 3]
         assert psutil.Process(cluster.pid(1)).cmdline()[-2:] == ["--lease-ms", "500"]
@@ -130,7 +131,7 @@ def test_a_plaintext_cluster_ignores_the_tls_variable(
 def test_leadership_needs_a_majority(make: Callable[..., Cluster], tmp_path: Path) -> None:
     with make(3, tmp_path / "c") as cluster:
         cluster.kill(1)
-        assert cluster.leader() == 0
+        assert cluster.leader(timeout=30) == 0
         cluster.kill(2)
         assert cluster.leader() is None
         with pytest.raises(ClusterError, match=r"no leader after 0\.2 s"):
@@ -140,6 +141,8 @@ def test_leadership_needs_a_majority(make: Callable[..., Cluster], tmp_path: Pat
 def test_a_paused_node_does_not_respond_and_can_be_stopped(make: Callable[..., Cluster], tmp_path: Path) -> None:
     with make(3, tmp_path / "c") as cluster:
         cluster.pause(0)
+        process = psutil.Process(cluster.pid(0))
+        wait_for(lambda: process.status() == psutil.STATUS_STOPPED, "the signal to take effect")
         with pytest.raises(ClusterError, match="does not respond"):
             cluster.status(0, timeout=0.3)
         assert cluster.leader() is None
