@@ -214,21 +214,28 @@ def test_plot_is_written(tmp_path: Path) -> None:
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")
 def test_process_stats_describe_the_given_process() -> None:
-    with (Path(os.devnull)).open() as _:
-        with_one = process_stats(os.getpid())
-    without = process_stats(os.getpid())
+    """The process is a child, because other threads of this process may open and close files at any time."""
+    script = "import os; file = open(os.devnull); input('\\n'); file.close(); input('\\n')"
+    child = subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert child.stdin is not None and child.stdout is not None
+    readings = []
+    for _ in range(2):
+        child.stdout.readline()
+        readings.append(process_stats(child.pid))
+        child.stdin.write(b"\n")
+        child.stdin.flush()
+    with_one, without = readings
     assert with_one["handles"] == without["handles"] + 1
     assert with_one["threads"] >= 1
     assert 5 * MIB < with_one["rss"] < 4096 * MIB
-    ended = subprocess.Popen([sys.executable, "-c", ""], stdout=subprocess.PIPE)
-    assert ended.stdout is not None
-    ended.stdout.read()  # the child exits, and remains a zombie until it is reaped
+
+    child.stdout.read()  # the child exits, and remains a zombie until it is reaped
     deadline = time.monotonic() + 30
-    while process_stats(ended.pid) and time.monotonic() < deadline:
+    while process_stats(child.pid) and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert process_stats(ended.pid) == {}
-    ended.communicate()
-    assert process_stats(ended.pid) == {}
+    assert process_stats(child.pid) == {}
+    child.communicate()
+    assert process_stats(child.pid) == {}
 
 
 def test_hard_links_are_counted_once(tmp_path: Path) -> None:
