@@ -82,7 +82,12 @@ def test_learner_serves_reads_and_does_not_count_for_quorum(
         found = lags()
         return found if found and all(now > before for now, before in zip(found, previous, strict=True)) else []
 
+    def has_caught_up() -> bool:
+        status = cluster.status(leader)
+        return any(each.node_id == node and each.match_index == status.last_index for each in status.peers)
+
     none = [0.0] * len(LAGS)
+    wait_for(has_caught_up, "the learner to have every entry")  # the metrics can be a second old
     wait_for(lambda: lags() == none, "the leader's metrics to show no lag")
     cluster.pause(learner)
     commit_new(storage, b"when it just stopped")
@@ -137,13 +142,17 @@ def test_leader_is_demoted_after_a_transfer_and_promoted_again(
         status, _out, err = raftstorage("transfer-leader", "--addresses", cluster.addresses)
         assert (status, err) == (0, "")
         eventually(lambda: cluster.leader() not in (None, old), "another node to become leader")
+        new = cluster.leader(timeout=SECONDS)
+        eventually(  # the demotion is refused until both remaining voters have responded to the new leader
+            lambda: all(peer.match_index for peer in cluster.status(new).peers), "the voters to respond"
+        )
         status, out, err = raftstorage("member", "demote", str(node), "--addresses", cluster.addresses)
         assert (status, err) == (0, "")
         (leads,) = [line.split()[0] for line in out.splitlines() if ", leader" in line]
         assert leads != str(node), out
         assert roles(cluster) == voters | {node: "learner"}
         writers.more(20)
-        assert cluster.status(old).role == "learner"
+        eventually(lambda: cluster.status(old).role == "learner", "the old leader to learn of its demotion")
         eventually(
             lambda: member(cluster, "promote", str(node)) == (0, ""), "the learner to be promoted", interval=0.2
         )
