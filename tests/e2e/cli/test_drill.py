@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from io import StringIO
 from pathlib import Path
@@ -14,16 +15,27 @@ from raftstorage.ops.drills.local import FaultInjectionCluster, FaultInjectionSi
 from raftstorage.ops.drills.results import Limits
 from raftstorage.ops.drills.runner import DrillSession, Load
 from raftstorage.ops.drills.scenarios import DRILLS
+from raftstorage.ops.drills.target import Fault, query_state
 from raftstorage.ops.local import ProcessHandle
 from rich.console import Console
 
 from tests.support.commands import ForkedProcess
+from tests.support.polling import wait_for
 
 
 class ForkedFaultInjectionCluster(FaultInjectionCluster):
     def launch(self, i: int) -> ProcessHandle:
         _option, _child, program, *arguments = self.command(i)
         return ForkedProcess(program, arguments, self.log_path(i))
+
+
+class FullDiskAwaitingSite(FaultInjectionSite):
+    """Keeps a disk full until its node has noticed. Nodes check once a second, and accept commits meanwhile."""
+
+    def heal(self, fault: Fault, names: Sequence[str]) -> None:
+        if fault is Fault.FULL_DISK:
+            wait_for(lambda: query_state(self).leader not in ("", *names), "leadership to leave the full disk")
+        super().heal(fault, names)
 
 
 def drill(*arguments: str, timeout: float, name: str = "kill-leader") -> tuple[int, dict]:
@@ -61,15 +73,12 @@ def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypa
     monkeypatch.setattr("raftstorage.ops.output.progress.Console", lambda **_: terminal)
     lines: list[str] = []
     short = {each.name: replace(each, times=1, min_fault_seconds=0.0) for each in DRILLS[1:]}
-    short["full-disk"] = replace(
-        short["full-disk"], min_fault_seconds=2.0
-    )  # long enough for the node to check its free disk space
     each_node = short["rolling-restart"].select_victims
     short["rolling-restart"] = replace(
         short["rolling-restart"], select_victims=lambda state, site: each_node(state, site)[-2:]
     )
     with (
-        FaultInjectionSite(ForkedFaultInjectionCluster(3, disk_directory / "cluster"), learner=True) as site,
+        FullDiskAwaitingSite(ForkedFaultInjectionCluster(3, disk_directory / "cluster"), learner=True) as site,
         DrillSession(site, Load(writers=1, seconds_between=0.0), lines.append) as session,
     ):
         periods = [session.run_drill(each) for each in short.values()]
