@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def following(location: Path, addresses: str) -> Iterator[ForkedProcess]:
-    """Run a continuous backup, and yield once it has completed a pass. Kill it on exit."""
+def following(location: Path, addresses: str, wait_timeout: str = "60s") -> Iterator[ForkedProcess]:
+    """Run a continuous backup, and yield once it has saved a new transaction. Kill it on exit."""
     args = [
         "backup",
         str(location),
@@ -30,11 +30,11 @@ def following(location: Path, addresses: str) -> Iterator[ForkedProcess]:
         "--every",
         "100ms",
         "--wait-timeout",
-        "1s",
+        wait_timeout,
     ]
     process = ForkedProcess(COMMAND, args, location.with_name("errors"))
     try:
-        read_until(process.stdout, "complete up to")
+        read_until(process.stdout, "written: complete up to")
         yield process
     finally:
         process.kill()
@@ -67,7 +67,7 @@ def test_continuous_backup_survives_kills_and_a_cluster_outage(
                 threading.Event().wait(rng.random())
             assert backed_up() > latest
             latest = backed_up()
-        with following(location, cluster.addresses) as process:
+        with following(location, cluster.addresses, wait_timeout="1s") as process:
             errors = location.with_name("errors")
             cluster.kill(0)
             wait_for(lambda: "backup failed, will retry: " in errors.read_text(), "the outage to be logged")

@@ -103,7 +103,8 @@ def test_transactions_span_a_switchover_and_a_switchback(sites: Sites, tmp_path:
 
 
 def test_write_waits_while_neither_site_is_primary(sites: Sites) -> None:
-    storage, impatient = sites.storage(), sites.storage(wait_timeout=0.5)
+    storage, impatient = sites.storage(), sites.storage()
+    impatient.cluster.wait_timeout = 0.5  # set only now, because connecting must not time out
     serial = commit(storage, {z64: (z64, b"1")})
     set_site_role(
         sites.first_cluster, pb.Stand(stop=pb.Stop(takeover=new_takeover_id(), site=sites.second.addresses))
@@ -118,9 +119,10 @@ def test_write_waits_while_neither_site_is_primary(sites: Sites) -> None:
 
 
 def test_client_does_not_switch_because_the_primary_is_unreachable(sites: Sites) -> None:
-    storage = sites.storage(wait_timeout=1.0)
+    storage = sites.storage()
     serial = commit(storage, {z64: (z64, b"1")})
     sites.replicate()
+    storage.cluster.wait_timeout = 1.0  # set only now, because the first commit must not time out
     sites.first.line.cut()
     with pytest.raises(ClientDisconnected):
         commit(storage, {z64: (serial, b"2")})
