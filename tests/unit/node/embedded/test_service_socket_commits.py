@@ -177,7 +177,7 @@ def test_an_idle_client_gets_batched_invalidations_and_all_of_them_before_a_read
     connect: Callable[..., ClientStorage], monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
 ) -> None:
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 600.0)
-    socket_client, idle = connect(), connect()
+    socket_client, idle = connect(), connect(warm_start=False)  # its background request would end the batching
     with monkeypatch.context() as earlier_release:
         hello = Replicas.hello
         earlier_release.setattr(
