@@ -26,6 +26,7 @@ from tests.conformance.blob_suites import Mirror, bounded_cache, parameters
 from tests.conformance.blob_suites import run as run_of_blobs
 from tests.conformance.cases import MIXINS, Case, checks_of, make_cases, missing, run_old_prefix
 from tests.conformance.external_gc import run as run_external_gc
+from tests.support import polling
 
 if TYPE_CHECKING:
     from tests.conformance.conftest import Clusters
@@ -39,10 +40,12 @@ BLOBS_IN_CI = (
 )
 #: Timeouts longer than any period without a leader.
 LONG_TIMEOUTS = {"wait_timeout": 120.0, "commit_timeout": 120.0}
-#: Seconds from the start of a test to the first kill (at most), and from each restart to the next kill.
+#: Seconds from the start of a test to the first kill (at most), and from each election to the next kill.
 FIRST_DEATH, NEXT_DEATH = 0.3, 2.0
 #: Threads in a race test. `--thorough` uses the original number.
 THREADS = 16
+#: The time limit of a race test. ZODB's own limit does not allow for elections.
+RACE_TIMEOUT_SECONDS = 240
 
 
 class Killer:
@@ -66,11 +69,12 @@ class Killer:
     def _run(self) -> None:
         try:
             while not self._stop.wait(self._pause):
-                leader = self._cluster.leader()
+                leader = self._cluster.leader(LONG_TIMEOUTS["wait_timeout"])
                 self._cluster.kill(leader)
                 if self._stop.is_set():
                     break
                 self._cluster.start(leader)
+                polling.wait_for(lambda: self._stop.is_set() or self._cluster.leader() is not None, "a new leader")
                 self._pause = NEXT_DEATH
         except Exception as error:
             self.errors.append(error)
@@ -106,6 +110,11 @@ class TestRacesWithCachesInFiles(LeaderKilled, racetest.RaceTests):  # type: ign
     def _caches(self, tmp_path: Path) -> None:
         self._directory = tmp_path
         self.resumed = 0
+
+    @pytest.fixture(autouse=True)
+    def _extend_time_limit(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        wait = racetest.TestWorkGroup.wait
+        monkeypatch.setattr(racetest.TestWorkGroup, "wait", lambda group, _: wait(group, RACE_TIMEOUT_SECONDS))
 
     @pytest.fixture(autouse=True)
     def _fewer_threads(self, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
