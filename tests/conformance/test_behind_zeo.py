@@ -64,6 +64,7 @@ def test_clients_of_a_zeo_server_see_what_others_commit(
             wait_for(seen, "the change to arrive")
         with through.transaction() as connection:
             connection.root()["number"] += 1
+        direct.storage.catch_up()  # the invalidation may still be on its way
         with direct.transaction() as connection:
             assert connection.root()["number"] == 3
     finally:

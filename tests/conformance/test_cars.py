@@ -78,6 +78,7 @@ def test_another_process_reads_it_and_adds_a_wheel(
     added = run_in_subprocess(shared_cluster, "add_wheel")
 
     assert len(car.wheels) == 2  # this transaction's snapshot is older
+    db.storage.catch_up()  # the invalidation may still be on its way
     transaction.begin()
     assert [wheel.position for wheel in car.wheels] == ["front left", "front right", "rear left"]
     assert [screw.millimetres for screw in car.wheels[2].screws] == [12, 13]

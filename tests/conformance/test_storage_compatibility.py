@@ -161,6 +161,7 @@ def test_is_connected(
 ) -> None:
     storage = open_storage(cluster.addresses)
     assert storage.is_connected()
+    wait_for(lambda: not storage.cluster.describe_unreachable(), "the streams to all nodes")
     cluster.kill(cluster.leader(timeout=60.0))
     assert storage.is_connected()
     for i in range(len(cluster)):

@@ -9,6 +9,8 @@ from pathlib import Path
 import psutil
 from raftstorage.ops.local import LocalCluster
 
+from tests.support.polling import wait_for
+
 APPLICATION = """
 import os, sys, ZODB
 from raftstorage.client import ClientStorage
@@ -42,5 +44,6 @@ def test_children_keep_no_connection_open(tmp_path: Path) -> None:
             children = parent.children()
             assert len(children) == 4
             assert streams(parent) in (1, 2)  # a session, and possibly a direct stream
-            assert sum(map(streams, children)) == 0
+            # A child closes the sockets when it first runs, which may be after the parent has reported.
+            wait_for(lambda: not any(map(streams, children)), "the children to close their sockets")
             application.communicate()
