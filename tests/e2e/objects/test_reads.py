@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,7 @@ import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected
+from raftstorage.client.routing import balancer
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 from ZODB.utils import maxtid, p64, z64
@@ -33,7 +35,9 @@ def test_replicas_share_the_reads(
     commit: Callable[..., bytes],
     metrics: Callable[[str], Any],
     wait_for: Callable[..., Any],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(balancer, "SLOW_MARGIN_SECONDS", math.inf)  # on a busy host, any replica can seem slow
     writer = open_storage(cluster.addresses)
     oids = [writer.new_oid() for _ in range(600)]
     tid = commit(writer, {oid: (z64, b"data of " + oid) for oid in oids})
@@ -41,12 +45,13 @@ def test_replicas_share_the_reads(
 
     before = [loads_served(metrics(cluster.metrics_address(i))) for i in range(3)]
     readers = [open_storage(cluster.addresses, warm_start=False) for _ in range(4)]
+    wait_for(lambda: not any(each.cluster.describe_unreachable() for each in readers), "the streams to all nodes")
     for n, oid in enumerate(oids):
         assert readers[n % 4].loadBefore(oid, maxtid) == (b"data of " + oid, tid, None)
     shares = [loads_served(metrics(cluster.metrics_address(i))) - before[i] for i in range(3)]
 
     assert sum(shares) >= 600
-    assert min(shares) >= 60, "the bound is low because slow replicas get fewer reads"
+    assert min(shares) >= 60
 
 
 def test_a_connection_reads_its_snapshot_from_the_last_replica(
