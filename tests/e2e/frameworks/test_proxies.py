@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams import replicas, session
 from raftstorage.ops.admin.members import call_leader
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2
@@ -20,7 +20,7 @@ from tests.e2e.nodes import OneNode, wait_until_leading
 from tests.e2e.proxied import Nginx, ProxiedCluster
 
 #: The idle timeouts for nginx in this test. Its defaults are one minute.
-QUIET_SECONDS = 1
+QUIET_SECONDS = 2
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,8 @@ def test_a_change_reaches_the_leader_through_one_address(proxied: ProxiedCluster
 def test_idle_session_outlives_the_proxy_timeout(
     tmp_path: Path, open_storage: Callable[..., ClientStorage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session, "PROBE_IDLE_SECONDS", session.PROBE_IDLE_SECONDS * QUIET_SECONDS / 60)
+    for module, name in ((session, "PROBE_IDLE_SECONDS"), (replicas, "CHECK_INTERVAL_SECONDS")):
+        monkeypatch.setattr(module, name, getattr(module, name) * QUIET_SECONDS / 60)
     (port,) = free_ports(1)
     node = OneNode(tmp_path)
     settings = ("grpc_read_timeout", "grpc_send_timeout", "client_body_timeout", "send_timeout")
@@ -89,7 +90,7 @@ def test_idle_session_outlives_the_proxy_timeout(
 
     class LogCollector(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            if record.getMessage().startswith("lost the connection to the node"):
+            if record.getMessage().startswith(f"lost the connection to the node at 127.0.0.1:{port}:"):
                 lost.set()
 
     handler = LogCollector()
@@ -100,7 +101,7 @@ def test_idle_session_outlives_the_proxy_timeout(
         node.popen(member=f"1=127.0.0.1:{port}")
         wait_until_leading(node.address)
         storage = open_storage(f"127.0.0.1:{port}")
-        assert not lost.wait(3 * QUIET_SECONDS)
+        assert not lost.wait(2 * QUIET_SECONDS)
         assert storage.new_oid()
     finally:
         log.removeHandler(handler)
