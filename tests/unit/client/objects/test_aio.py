@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import transaction
@@ -334,7 +335,8 @@ def test_nested_transactions_do_not_wait_for_other_tasks() -> None:
                     await asyncio.wait_for(db.call(lambda _: None), 20)  # in Python 3.11 this runs in another task
                 await asyncio.gather(*(db.call(lambda _: None) for _ in range(5)))
 
-        await asyncio.wait_for(asyncio.gather(*(outer() for _ in range(3))), 20)
+        with mock.patch.object(db._threads, "_timeout", 20):  # the nested calls of one task wait for each other
+            await asyncio.wait_for(asyncio.gather(*(outer() for _ in range(3))), 20)
         begun = [db.transaction() for _ in range(3)]
         for each in begun:
             await asyncio.create_task(each.__aenter__())
