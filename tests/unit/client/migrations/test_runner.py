@@ -56,6 +56,12 @@ class Other(Persistent):
     price = 1.0
 
 
+@pytest.fixture(autouse=True)
+def _ignore_batch_duration(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tests act between batches, so the size of a batch must not depend on the speed of the host."""
+    monkeypatch.setattr(runner, "TARGET_BATCH_SECONDS", float("inf"))
+
+
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[Database]:
     with open_database(f"embedded:{tmp_path}/db") as db:
@@ -257,17 +263,19 @@ def test_two_concurrent_runs_migrate_each_object_once(db: Database, monkeypatch:
     """The later run takes over the step. The earlier run waits as long as the later run makes progress."""
     monkeypatch.setattr(runner, "TAKEOVER_TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(runner, "POLL_SECONDS", 0.01)
-    begun, reported = threading.Event(), []
+    begun, taken_over, reported = threading.Event(), threading.Event(), []
 
     def first(state: StepState) -> None:
         reported.append(state)
         if not begun.is_set():
             begun.set()
             second.start()
-            second.join(0.05)
+            assert taken_over.wait(60)
 
     results: list[list[StepState]] = []
-    second = threading.Thread(target=lambda: results.append(migrate(db, doubling())))
+    second = threading.Thread(
+        target=lambda: results.append(migrate(db, doubling(), told=lambda _: taken_over.set()))
+    )
     results.append(migrate(db, doubling(), told=first))
     second.join()
     assert results[0] == results[1] != []
@@ -480,7 +488,6 @@ def test_unknown_commit_outcomes_do_not_repeat_or_skip_objects(db: Database, is_
 @pytest.mark.parametrize("error", [ConflictError, ClientDisconnected])
 def test_a_failed_batch_does_not_repeat_or_skip_objects(db: Database, monkeypatch, error) -> None:
     monkeypatch.setattr(runner, "MAX_BATCH_ATTEMPTS", 1)
-    monkeypatch.setattr(runner, "TARGET_BATCH_SECONDS", float("inf"))
     steps, errors = Steps(), [error()]
 
     @steps.each(1, Car)

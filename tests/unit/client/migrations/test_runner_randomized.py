@@ -85,6 +85,7 @@ def test_each_object_is_migrated_once(
     for name, value in {
         "INITIAL_BATCH_SIZE": 7,
         "MAX_BATCH_SIZE": 7,
+        "TARGET_BATCH_SECONDS": float("inf"),  # otherwise the events depend on the speed of the host
         "TAKEOVER_TIMEOUT_SECONDS": 0.02,
         "POLL_SECONDS": 0.005,
     }.items():
