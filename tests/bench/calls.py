@@ -21,6 +21,7 @@ from raftstorage.ops.bench.zeo import zeo_server
 from tests.bench.harness import run
 from tests.bench.probe_runner import ProbedCluster
 from tests.bench.program import ROOT, Program
+from tests.support.polling import wait_for
 
 #: The maximum number of calls per operation in each process, with uvloop.
 BUDGETS = {
@@ -62,19 +63,35 @@ def between(before: dict[str, int], after: dict[str, int], idle: dict[str, int],
     return Calls({name: calls for name, calls in found.items() if calls > 0.02})
 
 
+def wait_for_followers(cluster: ProbedCluster) -> None:
+    """Wait until no follower has a backlog, whose calls would be subtracted as those of the idle period.
+
+    A follower learns only from the next heartbeat that the last entry is committed.
+    """
+
+    def is_caught_up() -> bool:
+        statuses = [cluster.status(i, timeout=60) for i in cluster.members]
+        return min(each.applied_index for each in statuses) >= max(each.last_index for each in statuses) - 1
+
+    wait_for(is_caught_up, "the followers to catch up")
+
+
 def measure(
     kind: str, location: str, operation: str, count: int, cluster: ProbedCluster | None = None
 ) -> dict[str, Calls]:
     """Return the calls of each process: "client" and the nodes."""
+    has_commits = operation == "commit"
     with Program("tests.bench.counting_client", kind, location, count) as client:
 
         def query(operation: str) -> dict[str, dict[str, int]]:
             client.write_line(operation)
             found = {"client": json.loads(client.read_line())}
+            if cluster is not None and has_commits:
+                wait_for_followers(cluster)
             return found if cluster is None else found | {f"node {i}": cluster.found(i) for i in cluster.members}
 
         query("idle")
-        if operation == "commit":
+        if has_commits:
             query(operation)  # warm-up
         before, after, idle = query("idle"), query(operation), query("idle")
     return {name: between(before[name], after[name], idle[name], count) for name in before}

@@ -17,6 +17,11 @@ from tests.support.commands import run_command
 BENCH = [sys.executable, "-m", "raftstorage.ops.cli", "bench"]
 
 
+def is_rounded_ratio(ratio: float, ours: float, theirs: float) -> bool:
+    """Return whether `ratio`, rounded to three decimals, is that of two rates that were rounded to one decimal."""
+    return (ours - 0.05) / (theirs + 0.05) - 0.0005 <= ratio <= (ours + 0.05) / (theirs - 0.05) + 0.0005
+
+
 @pytest.mark.timeout(600)
 def test_every_job_is_measured_on_every_system(tmp_path: Path) -> None:
     path = tmp_path / "performance.md"
@@ -34,10 +39,10 @@ def test_every_job_is_measured_on_every_system(tmp_path: Path) -> None:
         (ours,), (theirs,) = row["raftstorage_per_second"], row["zeo_per_second"]
         assert ours > 0
         assert theirs > 0
-        assert row["ratio"] == pytest.approx(ours / theirs, rel=0.05)  # the reported rates are rounded
+        assert is_rounded_ratio(row["ratio"], ours, theirs), row
         if "PostgreSQL" in result["facts"]:
             (theirs,) = row["relstorage_per_second"]
-            assert row["relstorage_ratio"] == pytest.approx(ours / theirs, rel=0.05)
+            assert is_rounded_ratio(row["relstorage_ratio"], ours, theirs), row
     assert "PostgreSQL" in result["facts"] or "RelStorage is not measured" in done.stderr
     assert re.search(r"measuring.* (10/10|15/15) runs", done.stderr)
     assert "did not start" not in done.stderr
