@@ -22,7 +22,7 @@ from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, UndoError
 
@@ -201,7 +201,8 @@ def test_secondary_site_serves_reads_and_refuses_writes(
     node = ForkedProcess(COMMAND, args, tmp_path / "errors")
     try:
         read_until(node.stdout, "ClientStorage")
-        wait_for(lambda: admin_status(address).last_tid not in (b"", Z64), "a transaction", 60)
+        last = site.status(0).last_tid
+        wait_for(lambda: admin_status(address).last_tid == last, "all transactions to be replicated", 60)
         assert admin_status(address).followed.site == site.addresses
         with open_database(address) as db:
             assert db.connect().root()["a"] == 1
