@@ -97,10 +97,12 @@ def test_pack_reclaims_disk_space(
     engine: RocksEngine, tmp_path: Path, size: int, leave: Callable[[int], None], wait_for: Callable[..., Any]
 ) -> None:
     live = write_revisions(engine, size)
+    # The pack's deletions start a background compaction, which could free the space before it is measured.
+    engine.state.store._db.set_options({"disable_auto_compactions": "true"})
     pack(engine)
     engine.flush()
-    # RocksDB may already have reclaimed some space in a background compaction.
     assert engine.databases.reclaimer.has_reclaimable_space and used(tmp_path / "db") > 1.15 * live + MIB
+    engine.state.store._db.set_options({"disable_auto_compactions": "false"})
     digest = engine.digest()
     leave(48 * MIB)
     assert not any(engine.reclaim_space())
