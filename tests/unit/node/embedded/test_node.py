@@ -92,15 +92,19 @@ def test_a_copy_of_a_database_gets_its_own_timeline(db_address: str, tmp_path: P
     assert "" != history(db_address) != history(f"embedded:{copy}") != ""
 
 
-def test_a_closed_database_releases_its_node_from_memory(db_address: str) -> None:
+def test_a_closed_database_releases_its_node_from_memory(db_address: str, wait_for: Callable[..., Any]) -> None:
     """A program may open thousands of directories, one for each test or each customer."""
     storage = ClientStorage(db_address)
     commit_new(storage, b"data")
     node = weakref.ref(node_module._directories[directory(db_address).resolve()].node)
     storage.close()
     del storage
-    gc.collect()
-    assert node() is None
+
+    def is_released() -> bool:
+        gc.collect()
+        return node() is None
+
+    wait_for(is_released, "the node to be freed")  # the thread that closed it may still be running
 
 
 def test_a_small_database_uses_little_disk_space_and_has_a_short_log(db_address: str) -> None:
