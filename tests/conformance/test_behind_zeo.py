@@ -36,6 +36,7 @@ class TestBehindZeo(testZEO.FullGenericTests, testZEO.CommonBlobTests):  # type:
     """The suite that ZEO runs on a FileStorage."""
 
     blob_cache_dir = None
+    exception = None  # ZEO reads this 0.1 s after it has started the thread that sets it
 
     def getConfig(self) -> str:
         cwd = Path.cwd()  # a new one for each test
