@@ -161,6 +161,8 @@ class Hosts:
 
     def forget_connections(self, hosts: Collection[str], others: Collection[str]) -> None:
         """Drop the packets of the existing connections between two groups, as a restarted firewall does."""
+        # List all connections first. On a busy machine, a later list would include replacements of dropped ones.
+        matches = {}
         for host in {*hosts, *others}:
             peers = [*(others if host in hosts else ()), *(hosts if host in others else ())]
             flows = []
@@ -170,7 +172,9 @@ class Hosts:
                 if ip in {self.ip[each] for each in peers if each != host}:
                     flows.append(f"{ip} . {peer_port} . {port}")
             if flows:
-                self._add_rule(host, f"ip saddr . tcp sport . tcp dport {{ {','.join(flows)} }}")
+                matches[host] = f"ip saddr . tcp sport . tcp dport {{ {','.join(flows)} }}"
+        for host, match in matches.items():
+            self._add_rule(host, match)
 
     def _add_rule(self, host: str, match: str) -> None:
         self._filtered.add(host)
