@@ -38,6 +38,8 @@ REMIND_SECONDS = 30.0
 #: How long one node may take to respond before the next node is tried. The limit grows by the time that the call
 #: has already waited, so that a slow node can use the whole timeout.
 ATTEMPT_TIMEOUT_SECONDS = 5.0
+#: An attempt that runs into the deadline in less time than this does not show that the node is slow.
+MIN_CONCLUSIVE_SECONDS = 1.0
 #: The pause after all nodes have been tried, such as during an election. It doubles within these bounds.
 RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 0.8
 _TOO_OLD_FOR_QUOTAS = (
@@ -145,13 +147,21 @@ class Catalog:
         remind_at = time.monotonic() + REMIND_SECONDS
         leaders: dict[str, ReportedMember] = {}  # by advertised address
         pause = RETRY_SECONDS
+
+        def record_failure(address: str, error: grpc.aio.AioRpcError, timeout: float) -> None:
+            """Record a node's failure. An attempt that the deadline cut short keeps the node's earlier reason."""
+            is_cut_short = timeout < MIN_CONCLUSIVE_SECONDS and time.monotonic() >= deadline
+            if not is_cut_short or address not in errors:
+                errors[address] = error.code(), error.details() or ""
+
         while True:
             tried: set[str] = set()
             while untried := {a: leaders.get(a) for a in (*leaders, *self._addresses) if a not in tried}:
                 left = deadline - time.monotonic()
                 timeout = min(ATTEMPT_TIMEOUT_SECONDS + self._timeout - left, max(RETRY_SECONDS, left))
                 channel, failures = await _connect(untried, access, timeout)
-                errors |= {address: (error.code(), error.details() or "") for address, error in failures.items()}
+                for address, failure in failures.items():
+                    record_failure(address, failure, timeout)
                 if channel is None:
                     break
                 address, was_sent = channel.address, False
@@ -168,7 +178,8 @@ class Catalog:
                         reply: pb.DatabasesReply = await getattr(channel.stub, method)(request, timeout=timeout)
                         return reply
                 except grpc.aio.AioRpcError as error:
-                    code, details = errors[address] = error.code(), error.details() or ""
+                    record_failure(address, error, timeout)
+                    code, details = error.code(), error.details() or ""
                     was_sent &= not isinstance(error, NotSent)
                 if was_sent:
                     _raise_if_refused(address, code, details)

@@ -392,7 +392,7 @@ def test_another_cluster_at_the_advertised_addresses_is_left_alone(tmp_path, wai
                     wait_for(lambda last=relayed._probe_task: relayed._probe_task is not last, "a direct probe")
                 assert relayed._session is stream
         for change in (
-            partial(Catalog(address, False, 10.0 if relay else 1.0).drop, "shop"),
+            partial(Catalog(address, False, 10.0 if relay else 2.0).drop, "shop"),
             partial(change_members, [address], SECONDS if relay else 1.0, remove=third),
         ):
             with nullcontext() if relay else pytest.raises(Exception, match="leads to another node"):
