@@ -46,6 +46,7 @@ _TOO_OLD_FOR_QUOTAS = (
     grpc.StatusCode.UNIMPLEMENTED,
     "a member of the cluster is too old for quotas: upgrade all nodes",
 )
+_UNANSWERED_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _REFUSAL_CODES = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.ALREADY_EXISTS, grpc.StatusCode.ABORTED)
 
 
@@ -150,9 +151,11 @@ class Catalog:
 
         def record_failure(address: str, error: grpc.aio.AioRpcError, timeout: float) -> None:
             """Record a node's failure. An attempt that the deadline cut short keeps the node's earlier reason."""
+            details = error.details() or ""
             is_cut_short = timeout < MIN_CONCLUSIVE_SECONDS and time.monotonic() >= deadline
-            if not is_cut_short or address not in errors:
-                errors[address] = error.code(), error.details() or ""
+            if is_cut_short and error.code() in _UNANSWERED_CODES and address in errors:
+                _, details = errors[address]
+            errors[address] = error.code(), details
 
         while True:
             tried: set[str] = set()

@@ -2,34 +2,37 @@
 
 from types import SimpleNamespace
 
+import grpc
 import pytest
-from raftstorage.client import ClientDisconnected
+from raftstorage.client import AccessDenied, ClientDisconnected
 from raftstorage.client.cluster import catalog
 from raftstorage.proto.transport.errors import NotSent
 
 ADDRESS = "127.0.0.1:1"
-REFUSED, SILENT = "Connection refused", "no response"
+REFUSED, SILENT = NotSent("Connection refused"), NotSent("no response")
+DENIED = NotSent("unknown token", code=grpc.StatusCode.UNAUTHENTICATED)
+#: Each attempt's failure and duration within a timeout of 10 s, then the error and the failure that it reports.
+CASES = {
+    "only attempt": ([(SILENT, 10.0)], ClientDisconnected, SILENT),
+    "last attempt cut short": ([(REFUSED, 9.95), (SILENT, 0.1)], ClientDisconnected, REFUSED),
+    "node became slow": ([(REFUSED, 5.0), (SILENT, 5.0)], ClientDisconnected, SILENT),
+    "short attempt ended in time": ([(SILENT, 9.5), (REFUSED, 0.45), (SILENT, 0.1)], ClientDisconnected, REFUSED),
+    "last attempt denied": ([(REFUSED, 9.95), (DENIED, 0.1)], AccessDenied, DENIED),
+    "one denial before the last attempt": ([(DENIED, 9.95), (SILENT, 0.1)], ClientDisconnected, DENIED),
+}
 
 
-@pytest.mark.parametrize(
-    ("attempts", "reported"),
-    [
-        pytest.param([(REFUSED, 9.95), (SILENT, 0.1)], REFUSED, id="last attempt cut short"),
-        pytest.param([(REFUSED, 5.0), (SILENT, 5.0)], SILENT, id="node became slow"),
-        pytest.param([(SILENT, 9.5), (REFUSED, 0.45), (SILENT, 0.1)], REFUSED, id="short attempt ended in time"),
-        pytest.param([(SILENT, 10.0)], SILENT, id="only attempt"),
-    ],
-)
-def test_a_timeout_reports_the_last_conclusive_failure(monkeypatch, attempts, reported):
+@pytest.mark.parametrize(("attempts", "error", "reported"), CASES.values(), ids=CASES)
+def test_a_timeout_reports_the_last_conclusive_failure(monkeypatch, attempts, error, reported):
     clock, remaining = SimpleNamespace(now=0.0), iter(attempts)
 
     async def connect(targets, access, seconds):
-        reason, duration = next(remaining)
+        failure, duration = next(remaining)
         clock.now += duration
-        return None, {ADDRESS: NotSent(reason)}
+        return None, {ADDRESS: failure}
 
     monkeypatch.setattr(catalog, "_connect", connect)
     monkeypatch.setattr(catalog, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    with pytest.raises(ClientDisconnected, match=f"{ADDRESS}: {reported}"):
+    with pytest.raises(error, match=f"{ADDRESS}: {reported.reason}"):
         catalog.Catalog(ADDRESS, False, timeout=10.0).list()
     assert next(remaining, None) is None
