@@ -31,8 +31,8 @@ FIRST_READ_SECONDS = 5.0
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 #: Part of a follower's refusal of a change, in all releases.
 _NOT_LEADER = "is not the leader"
-#: Part of the refusal by a leader that has won its election, but has yet to commit an entry of its own term.
-_NEW_LEADER = "has not committed anything yet"
+#: Starts the refusal by a leader that has won its election, but has yet to commit an entry of its own term.
+_NEW_LEADER = "the leader is new"
 #: gRPC status codes that mean the request was rejected and nothing was changed.
 REJECTION_CODES = frozenset(
     {
@@ -137,7 +137,7 @@ def call_leader(
                 code, details = error.code(), error.details()
                 is_repeatable = read_only or isinstance(error, NotSent)
         if code in REJECTION_CODES:
-            if _NEW_LEADER not in (details or "") or time.monotonic() > deadline:
+            if not (details or "").startswith(_NEW_LEADER) or time.monotonic() > deadline:
                 raise CommandError(f"refused: {details}")
             time.sleep(POLL_SECONDS)
             continue
