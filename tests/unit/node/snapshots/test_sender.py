@@ -24,7 +24,7 @@ async def settle(node: ServingNode) -> None:
         await asyncio.gather(*node.store._cleanup_tasks)
 
 
-def stopped_clock() -> AbstractContextManager[object]:
+def suspend_expiry() -> AbstractContextManager[object]:
     """Stop the store's clock, so that no snapshot expires within the block, however long it takes."""
     return mock.patch("raftstorage.node.snapshots.sender._now", return_value=asyncio.get_running_loop().time())
 
@@ -154,12 +154,12 @@ def test_a_receiver_that_gives_up_waiting_finds_the_snapshot_later(tmp_path: Pat
 
 def test_unused_snapshots_are_removed(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
-        with stopped_clock():
+        with suspend_expiry():
             first, _ = await node.take()
             assert node.directories() == [first.snapshot_id]
         await until(lambda: not node.directories())
         assert node.store._snapshots == {}
-        with stopped_clock():
+        with suspend_expiry():
             second, _ = await node.take()
             assert node.directories() == [second.snapshot_id]
 
@@ -169,11 +169,11 @@ def test_unused_snapshots_are_removed(tmp_path: Path) -> None:
 def test_snapshot_with_readers_is_kept_regardless_of_age(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
         chunks = stream_snapshot(node.store, "2", pb.SnapshotRequest())
-        with stopped_clock():
+        with suspend_expiry():
             first = (await anext(chunks)).manifest
         await asyncio.sleep(0.02)
         node.index = 50
-        with stopped_clock():
+        with suspend_expiry():
             second, _ = await node.take("3")
         await asyncio.sleep(0.02)
         await settle(node)
@@ -192,7 +192,7 @@ def test_snapshot_with_readers_is_kept_regardless_of_age(tmp_path: Path) -> None
 def test_log_is_retained_for_a_while_after_a_stream_ends(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
         assert node.store.needed_index is None
-        with stopped_clock():
+        with suspend_expiry():
             await node.take()
             assert node.store.needed_index == 10
         await until(lambda: node.store.needed_index is None)
@@ -209,7 +209,7 @@ def test_log_is_retained_while_a_snapshot_is_created(tmp_path: Path) -> None:
         assert node.store.needed_index == 10
         take.cancel()  # A receiver that gives up waiting will retry.
         await asyncio.gather(take, return_exceptions=True)
-        with stopped_clock():
+        with suspend_expiry():
             node.gate.set()
             await until(lambda: node.events.events)
             assert node.store.needed_index == 10
