@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 LOCK = "raftstorage-restore.lock"
 #: Start of the name of the work directory inside an existing target.
 WORK_PREFIX = ".raftstorage-restore-"
-#: The file in a work directory that lists what is moved into the target: the inode numbers by name, in order.
+#: The file in a work directory that lists what is moved into the target: the fingerprints by name, in order.
 _MOVES = "raftstorage-restore.json"
 #: Entries that file systems and tools put into a directory that an operator considers empty.
 _IGNORED_ENTRIES = {"lost+found", ".snapshot", ".snapshots", ".zfs", ".DS_Store", ".keep", ".gitkeep"}
@@ -205,7 +205,7 @@ def _fill_directory(built: Path, directory: Path) -> None:
     moved = []
     try:
         with open_durably(built.with_name(_MOVES)) as file:
-            file.write(json.dumps({name: (built / name).lstat().st_ino for name in names}).encode())
+            file.write(json.dumps({name: _fingerprint(built / name) for name in names}).encode())
         sync_directory(directory)
         (directory / "lock").touch(exist_ok=False)
         for name in names:
@@ -250,15 +250,32 @@ def _list_moved_entries(work: Path) -> list[Path]:
     try:
         if not (work.name.startswith(WORK_PREFIX) and (work / "node" / "node.json").is_file()):
             return []
-        inodes = json.loads((work / _MOVES).read_bytes())
+        fingerprints = json.loads((work / _MOVES).read_bytes())
     except (OSError, ValueError):  # nothing is moved until the list is complete
         return []
     present = {path.name: path for path in work.parent.iterdir()}
     if "node.json" in present:
         return []
-    entries = [present[name] for name in inodes if name in present]
-    # The lock file has no data, and the restore creates it before it moves its own lock file there.
-    return [each for each in entries if each.name == "lock" or each.lstat().st_ino == inodes[each.name]]
+    entries = [present[name] for name in fingerprints if name in present]
+    return [
+        each
+        for each in entries
+        # The restore creates an empty lock file before it moves its own lock file there.
+        if (each.name == "lock" and not each.lstat().st_size) or _fingerprint(each) == fingerprints[each.name]
+    ]
+
+
+def _fingerprint(entry: Path) -> dict[str, list[int]]:
+    """Describe `entry` and everything in it. The result survives a move, but not a change of the contents.
+
+    An inode number alone proves nothing: a user can write into the entry, and a new entry can reuse the number.
+    """
+    fingerprint = {}
+    for path in (entry, *entry.rglob("*")):
+        found = path.lstat()
+        contents = [] if path.is_dir() else [found.st_size, found.st_mtime_ns]
+        fingerprint[str(path.relative_to(entry))] = [found.st_ino, *contents]
+    return fingerprint
 
 
 def _undo_moves(work: Path) -> None:

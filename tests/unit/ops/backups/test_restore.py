@@ -24,6 +24,7 @@ from raftstorage.ops.backups.restore import LOCK, WORK_PREFIX, build_directory, 
 from raftstorage.ops.cli import app
 from raftstorage.proto.tids import previous_tid
 from typer.testing import CliRunner
+from ZODB.POSException import StorageError
 
 from tests.unit.ops.backups.runs import run_cli
 
@@ -177,6 +178,8 @@ def test_restore_that_was_killed_while_moving_can_be_repeated(target, moves):
 
 def test_command_repeats_a_restore_that_was_killed_while_moving(backup, target):
     kill_restore(target, len(ENTRIES) - 1)
+    with pytest.raises(StorageError, match=r"no node\.json"):
+        open_database(f"embedded:{target}")
     run("restore", backup, "--dir", target)
     assert_restored(target)
 
