@@ -149,3 +149,25 @@ async def _check_write_order(rng: random.Random) -> None:
     assert reported == tickets
     assert jobs
     assert all(written == [last] for last, written in jobs), "a job must run after all earlier writes"
+
+
+def test_the_thread_writes_after_a_slow_sync_until_a_sync_is_fast():
+    log, threads, synced = Log(lambda: threads.append(threading.current_thread()) or 0), [], mock.Mock()
+
+    async def work():
+        written = asyncio.Queue()
+        writer = InlineLogWriter(log, asyncio.get_running_loop(), written.put_nowait, fatal, mock.Mock(), synced)
+        writer.start()
+        limit = log_writer.MAX_INLINE_SYNC_SECONDS
+        for index, (seconds, entries) in enumerate(
+            [(limit, log_writer.MAX_INLINE_ENTRIES), (2 * limit, 1), (0, 1)]
+        ):
+            writer._record_sync(seconds, 1)
+            synced.assert_called_with(seconds, 1)
+            assert writer.can_write_inline == (seconds <= limit)
+            writer.put(persist(100 * index + 1, entries))
+            await written.get()
+        await writer.stop()
+
+    asyncio.run(work())
+    assert [each is threading.current_thread() for each in threads] == [True, False, True]

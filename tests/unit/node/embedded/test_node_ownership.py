@@ -2,18 +2,19 @@
 
 import asyncio
 from contextlib import suppress
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.node.embedded import node as embedded
 from raftstorage.node.embedded.node import DEFAULT_LIMITS, EmbeddedNode, acquire_node
+from raftstorage.node.embedded.service import Interrupted
 from raftstorage.node.embedded.spawn import spawn_lock
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.transport.dialing import dial
 
-from tests.unit.node.embedded.helpers import directory
+from tests.unit.node.embedded.helpers import directory, locked
 
 pytestmark = pytest.mark.integration
 
@@ -66,3 +67,57 @@ def test_a_node_whose_directory_was_replaced_closes_its_own_socket_and_leaves_th
             await dial((str(moved / SOCKET_NAME), 0))
 
     asyncio.run(work())
+
+
+@pytest.mark.parametrize("error", [OSError("mock failure"), Interrupted("mock interrupt")])
+@pytest.mark.parametrize("is_reopened_at_once", [False, True])
+def test_a_failed_node_serves_nobody_and_is_replaced(path, error, is_reopened_at_once):
+    async def work():
+        old = await acquire_node(path, failed := Mock(), {}, exclusive=True)
+        node, state = old._node, old._state
+        for each in (error, OSError("a consequence")):
+            node._halt(each)
+        assert node.failure is error and not node._driver.running
+        assert failed.call_count == (not isinstance(error, Interrupted))
+        with pytest.raises(EOFError, match="has stopped"):
+            old.service()
+        if not is_reopened_at_once:
+            await state._cleanup_task
+            assert not (locked(str(path)) or embedded._is_owned(path.resolve()))
+        new = await acquire_node(path, failed := Mock(), {}, exclusive=True)
+        await state._cleanup_task
+        state._on_node_failure(node, error)  # a late report of the old node
+        await old.close()
+        with pytest.raises(EOFError, match="restarting"):
+            old.service()
+        assert new.service() and not failed.called and not await embedded.is_served_by_other_process(path)
+        await new.close()
+        assert not (locked(str(path)) or (path / SOCKET_NAME).exists())
+        assert all(task.done() for task in node._background_tasks)
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("state", ["running", "failed", "replaced"])
+def test_only_the_running_node_is_stopped_for_a_daemon(tmp_path, monkeypatch, state):
+    monkeypatch.setattr(embedded, "wait_until_shared", AsyncMock())
+    mock_node = Mock(stop=AsyncMock(), failure=OSError() if state == "failed" else None)
+    owner = embedded._DirectoryState(tmp_path)
+    owner.node, owner._handles = Mock() if state == "replaced" else mock_node, {"handle"}
+    asyncio.run(owner._transfer_when_shared(mock_node))
+    assert mock_node.stop.called == (not owner._handles) == (owner.node is None) == (state == "running")
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_forked_child_releases_its_parents_directory_and_opens_none(tmp_path, monkeypatch, is_open):
+    """The fork is imitated by calling its hook."""
+    mock_node, skip = Mock(), Mock()
+    monkeypatch.setattr(embedded, "_directories", {tmp_path: Mock(node=mock_node if is_open else None)})
+    monkeypatch.setattr(embedded, "_parent_directories", [])
+    monkeypatch.setattr(embedded, "skip_destructors_at_exit", skip)
+    for forks in (1, 2):
+        embedded._unlock_in_child()
+        assert skip.call_count == (forks if is_open else 1) and not embedded._directories
+    assert mock_node.close_directory.call_count == is_open != embedded.can_own_directory(tmp_path)
+    with pytest.raises(embedded.CannotOpen, match="its parent had" if is_open else "no database"):
+        asyncio.run(acquire_node(tmp_path / "missing", Mock(), {}, create=False))
