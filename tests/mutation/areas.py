@@ -147,7 +147,7 @@ AREAS = (
         """node/engine/blob_data node/engine/store/blob_files node/transactions/uploads node/service/tier
         node/service/reads/tier_reader client/routing/blobs ops/tier""",
         """node/engine/blob_data node/engine/store/test_blob_files node/engine/test_engine_properties
-        node/service/test_*blobs node/service/test_tier_reader node/test_node_blob_tier
+        node/service/test_*blobs node/service/test_tier* node/test_node_blob_tier node/transactions/test_uploads
         node/embedded/test_service_blob_files client/routing/test_blobs* ops/tier""",
     ),
     Area(

@@ -235,3 +235,29 @@ def test_a_download_from_busy_replicas_raises_storage_busy() -> None:
             else:
                 world.note(world.tell(Signal.TIMEOUT))
                 world.fill()
+
+
+def test_a_busy_replica_is_asked_again_only_after_its_pause() -> None:
+    world = DownloadDriver()
+    world.begin(1, excluded={"a", "c"})
+    begun = world.now
+    world.fail(0, pb.Event(failure=pb.Failure(reason=pb.BUSY, retry_after_ms=1000)))
+    world.wake()
+    assert world.now - begun >= 1.0 and world.requested_addresses == {"b"}
+    with pytest.raises(BlobDamaged, match="no reachable replica"):
+        while True:
+            world.tell(Signal.TIMEOUT)
+
+
+def test_the_timeout_counts_from_the_last_piece_and_a_repeated_piece_is_ignored() -> None:
+    world = DownloadDriver()
+    sink = world.begin(8)
+    for chunk in range(7):
+        for _ in range(2):
+            send = world.sent[chunk]
+            world.now += TIMEOUT_SECONDS * SILENCE_FRACTION / 3
+            world.note(world.tell(Signal.TOPOLOGY_CHANGED))
+            world.piece(chunk, **({"data": b"stale"} if len(sink.got) > chunk else {}))
+            world.sent[chunk] = send
+    world.piece(7)
+    assert (len(sink.got), world.retries, world.result.blob_data.size) == (8, 0, 8 * CHUNK)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from raftstorage.node.replica.admission import Amount
@@ -13,6 +14,7 @@ from raftstorage.node.service.reads import tier_reader
 from raftstorage.node.service.reads.tier_reader import (
     MAX_THREADS,
     MAX_WAITING,
+    MAX_WAITING_PER_CLIENT,
     ObjectUnavailable,
     Overloaded,
     TierReader,
@@ -128,3 +130,81 @@ def test_an_object_whose_reads_fail_does_not_fail_other_reads(tmp_path: Path) ->
         assert type(error) is ObjectUnavailable and others == [b"234"] * (MAX_THREADS + 1)
 
     run(test, tmp_path)
+
+
+def test_one_client_cannot_fill_the_queue_and_a_stop_fails_every_read(tmp_path: Path) -> None:
+    async def test(harness: Harness) -> None:
+        harness.read(MAX_THREADS + MAX_WAITING_PER_CLIENT + 1, client=MockClient())
+        harness.read()
+        assert [type(each) for each in harness.take()] == [Overloaded]
+        harness.reader.close()
+        assert [type(each) for each in harness.take()] == [Overloaded] * (MAX_THREADS + MAX_WAITING_PER_CLIENT + 1)
+        assert not (harness.reader._waiting_by_client or harness.reader.error)
+
+    run(test, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "counted"),
+    [
+        ([b"234"], "ok"),
+        ([Missing(), b"{"], "missing"),
+        ([Unavailable(), b"{"], "unavailable"),
+        ([Unavailable(), Unavailable()], "outage"),
+        ([SystemExit()], "outage"),  # stands in for a panic of the bucket's native client
+    ],
+)
+def test_reads_are_counted_by_result_and_only_an_outage_is_a_problem(tmp_path, outcome, counted) -> None:
+    async def test(harness: Harness) -> None:
+        harness.reader._store = Mock(read=Mock(side_effect=outcome))
+        harness.read()
+        harness.finish()
+        assert harness.reader.results == {counted.replace("outage", "unavailable"): 1}
+        assert harness.reader.bytes_read == 3 * (counted == "ok")
+        assert bool(harness.reader.problem(True)) == (counted == "outage")
+
+    run(test, tmp_path)
+
+
+@pytest.mark.parametrize("hung", [0, MAX_THREADS - 1, MAX_THREADS])
+def test_a_long_wait_is_the_stores_fault_only_if_every_thread_hangs(tmp_path: Path, hung: int) -> None:
+    async def test(harness: Harness) -> None:
+        reader = harness.reader
+        harness.read(MAX_THREADS + 1)
+        for read in list(reader._running)[:hung]:
+            read.done = None  # imitates a read that has timed out earlier
+        reader._time_out(*reader._waiting)
+        assert [type(each) for each in harness.take()] == [Unavailable if hung == MAX_THREADS else Overloaded]
+        assert bool(reader.error) == (hung == MAX_THREADS)
+
+    run(test, tmp_path)
+
+
+@pytest.mark.parametrize(("location", "has_blobs"), [("store", True), ("store", False), ("", True)])
+def test_a_node_probes_a_store_that_it_needs(location, has_blobs, monkeypatch) -> None:
+    monkeypatch.setattr(tier_reader, "asyncio", Mock(sleep=AsyncMock(side_effect=[None, EOFError])))
+    reader = TierReader(location, Mock(side_effect=Unavailable("down")), run_now := Mock())
+    run_now.side_effect = lambda work, done: done(work())
+    with pytest.raises(EOFError):
+        asyncio.run(reader.probe_forever(lambda: has_blobs))
+    assert run_now.call_count == (2 if location and has_blobs else 0) and not reader.results
+    assert ("down" if location else "--blob-store") in reader.problem(has_blobs) or not has_blobs
+
+
+def test_worker_threads_are_reused_and_a_lack_of_threads_fails_only_one_read(monkeypatch) -> None:
+    async def test() -> None:
+        workers, results = tier_reader._Workers(), asyncio.Queue()
+        with monkeypatch.context() as patch:
+            patch.setattr(tier_reader, "start_thread", Mock(side_effect=RuntimeError))
+            workers.run(lambda: b"never", results.put_nowait)
+        assert type(await results.get()) is Overloaded
+        for count, threads in ((1, 1), (1, 1), (3, 3), (2, 3)):
+            for _ in range(count):
+                workers.run(lambda: b"read", results.put_nowait)
+            assert workers._threads == threads
+            assert [await results.get() for _ in range(count)] == [b"read"] * count
+        workers._queue = Mock(wraps=workers._queue)
+        workers.close()
+        assert workers._queue.put.call_count == 3
+
+    asyncio.run(test())

@@ -153,3 +153,25 @@ def test_a_blob_can_be_offloaded_while_it_is_verified(engine: StoreEngine) -> No
     while scan.step():
         pass
     assert scan.bytes_read < len(DATA) and (scan.problems, scan.blobs, scan.digest) == ([], 1, local.digest)
+
+
+@pytest.mark.parametrize(("cursor", "recorded"), [(9, 9), (11, 10)])
+def test_a_mark_moves_the_bytes_out_of_the_database_and_its_cursor_skips_no_transaction(engine, cursor, recorded):
+    state, tier = prepare(engine).state, engine.tier
+    before = state.data_bytes, state.shared.wasted_bytes
+    assert tier.has_local_blob(p64(1), p64(10)) and not tier.has_local_blob(p64(1), p64(9))
+    feed(engine, mark(10), tier_command(mark={"folder": DEFAULT_FOLDER, "cursor": p64(cursor), "min_size": 7}))
+    assert (state.data_bytes + len(DATA), state.shared.wasted_bytes - len(DATA)) == before
+    tier.reload()
+    assert (tier.cursor, tier.min_size, tier.has_local_blob(p64(1), p64(10))) == (p64(recorded), 7, False)
+    assert [item[:2] for item in tier.replicated_items()] == [("meta", b"tier"), ("meta", b"cursor")]
+
+
+def test_a_new_epoch_keeps_the_times_of_the_last_pass_and_sweep() -> None:
+    engine = prepare(MemoryEngine())
+    feed(engine, tier_command(report={"complete": True, "swept": True, "problem": "old"}))
+    later = pb.TierCommand(tier={"epoch": 2, "token": OTHER_TOKEN, "begin": "store"}, stamp=8)
+    feed(engine, pb.Command(tier=later).SerializeToString())
+    state = engine.tier.cluster_state
+    assert (state.reported, state.complete, state.swept, state.problem) == (8, 7, 7, "")
+    assert feed(engine, tier_command(2, OTHER_TOKEN, list={}))[0].rejection

@@ -7,6 +7,7 @@ import pytest
 from raftstorage.node.engine.store import blob_files
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import RocksEngine
@@ -67,3 +68,45 @@ def test_missing_or_resized_file_does_not_become_an_upload(engine, fields):
     with pytest.raises(EngineError, match="blob file"):
         feed(engine, upload_file(**fields))
     assert engine.blobs.upload_size(UP) is None
+
+
+def test_a_link_is_synced_before_it_is_used_and_a_copied_segment_is_linked_again(tmp_path, source):
+    (directory := tmp_path / "db").mkdir()
+    (directory / "b.kept").write_bytes(b"a copy of an earlier state")
+    files, steps = blob_files.LinkedBlobFiles(directory), mock.Mock()
+    (directory / "b.linking").touch()  # left by a failed attempt
+    with mock.patch.multiple(blob_files, sync=steps.file, sync_directory=steps.directory):
+        assert files.link_file(source, "a") and not files.link_file(tmp_path / "missing", "c")
+        assert all(files.link_segment(blob_files.LogSegment(source, "b")) for _ in range(2))
+    assert [call[0] for call in steps.mock_calls] == ["file", "directory", "directory"]
+    assert files.sizes() == {"b": len(DATA)}, "a file that nothing refers to yet must not look unused"
+    assert files.path("b").samefile(source)
+    files.remove(["b", "b"])
+    assert (
+        not files.sizes() and files.link_segment(blob_files.LogSegment(source, "b")) and files.path("b").exists()
+    )
+
+
+def test_a_checkpoint_links_finished_files_and_copies_a_prefix_of_the_active_segment(
+    tmp_path, source, monkeypatch
+):
+    monkeypatch.setattr(blob_files, "_COPY_BUFFER_BYTES", 4)
+    (target := tmp_path / "checkpoint").mkdir()
+    for name in ("removed", "finished", "active"):
+        (tmp_path / f"{name}.kept").hardlink_to(source)
+    files = blob_files.LinkedBlobFiles(tmp_path)
+    files.path("removed").unlink()
+    assert files.link_into(target, "active")
+    files.copy_into(target, "active", 9)
+    assert {path.stem: path.read_bytes() for path in target.iterdir()} == {"finished": DATA, "active": DATA[:9]}
+
+
+def test_any_range_of_an_uploaded_file_can_be_read(engine):
+    feed(engine, upload_file(), *commit(10, with_blob(1)))
+    files, size = engine.state.store.blob_files, BLOB_CHUNK_BYTES
+    assert engine.chunk_store.has_dedicated_files and files.sizes() == {FILE.hex(): len(DATA)}
+    assert engine.blobs.blob_file(p64(1), p64(10)) == (files.path(FILE.hex()), len(DATA), crc(DATA))
+    assert engine.blobs.blob_file(p64(1), p64(9)) is None
+    for start, count in ((1, 5), (len(DATA) - 1, 5), (len(DATA), 5), (len(DATA) + 1, 5)):
+        assert engine.blobs.load_blob(p64(1), p64(10), start, count)[0] == DATA[start : start + count]
+    assert [engine.chunk_store.read_chunk(2, at) for at in (1, 2)] == [DATA[size : 2 * size], DATA[2 * size :]]

@@ -1,0 +1,226 @@
+"""A node's responses to the offloader and to reads of offloaded blobs. The blob store and the driver are mocks."""
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.node.raft.types import Role
+from raftstorage.node.service import tier
+from raftstorage.node.service.reads.tier_reader import ObjectUnavailable, Overloaded
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.admin_pb2 import TierStatus
+from raftstorage.proto.stores.interface import Missing, Unavailable
+from raftstorage.proto.tier import (
+    BLOB_TIER_LEVEL,
+    EPOCH_LIMIT,
+    MAX_MARKED_BLOBS,
+    MAX_PAGE_KEYS,
+    MAX_TEXT_CHARS,
+    BlobKey,
+    encode_token,
+    epoch_key,
+    owner_key,
+)
+
+from tests.unit.node.engine.blob_commands import commit, upload, with_blob
+from tests.unit.node.engine.commands import feed, p64
+from tests.unit.node.engine.tier_commands import TOKEN, mark, tier_command
+from tests.unit.node.service.harness import FakeDriver
+
+DATA = b"0123456789"
+KEY = BlobKey("default", 1, p64(1), p64(10))
+
+
+class Leader:
+    """The handlers of a database that has offloaded one blob, at a time of 100 seconds."""
+
+    def __init__(self):
+        self.driver, self.store, self.full_peers = FakeDriver(), Mock(location="the-bucket"), set()
+        self.driver.held, self.engine, self.level, self.time = True, self.driver.engine, BLOB_TIER_LEVEL, 100.0
+        feed(self.engine, *upload(DATA), *commit(10, with_blob(1, DATA)), tier_command(begin="store"))
+        feed(self.engine, mark(10, data=DATA))
+        reads = Mock(read=lambda find, request, respond, _: respond(find(self.engine, request)))
+        self.handlers = tier.TierHandlers(
+            self.driver, reads, self.store, lambda: self.level, lambda: self.time, lambda: False, self.full_peers
+        )
+
+    def send(self, handler, request, is_scoped=False):
+        """Return a list that receives the responses."""
+        events = []
+        responder = Mock(side_effect=lambda event, data=b"": events.append(data or event), call="check_blob_store")
+        responder.reject = lambda failure: events.append(pb.Event(failure=failure))
+        responder.respond_not_leader = lambda: responder.reject(pb.Failure(reason=pb.NOT_LEADER))
+        responder.session = Mock(allowed={responder.call}, schedule_blob_read=lambda read: read())
+        responder.session.caller.is_scoped = is_scoped
+        getattr(self.handlers, handler)(request, responder)
+        return events
+
+    def ask(self, **fields):
+        return self.send("handle", pb.Tier(**fields))
+
+
+@pytest.fixture
+def leader():
+    return Leader()
+
+
+def marking(count=0, oid=bytes(8), serial=bytes(8), cursor=bytes(8)):
+    return {"mark": {"blobs": [{"oid": oid, "serial": serial}] * count, "cursor": cursor}}
+
+
+@pytest.mark.parametrize(
+    ("valid", "invalid"),
+    [
+        ({"find_unused": {"keys": [""] * MAX_PAGE_KEYS}}, {"find_unused": {"keys": [""] * (MAX_PAGE_KEYS + 1)}}),
+        ({"list": {"after": str(KEY)}}, {"list": {"after": "other"}}),
+        ({"begin": "x" * MAX_TEXT_CHARS}, {"begin": "x" * (MAX_TEXT_CHARS + 1)}),
+        ({"report": {"problem": "x" * MAX_TEXT_CHARS}}, {"report": {"problem": "x" * (MAX_TEXT_CHARS + 1)}}),
+        ({"begin": "x", "epoch": EPOCH_LIMIT - 1}, {"begin": "x", "epoch": EPOCH_LIMIT}),
+        ({"confirm": True, "epoch": 0}, {"begin": "x", "epoch": 0}),
+        ({"report": {"halted": True}, "token": b""}, {"report": {}, "token": b"short"}),
+        (marking(MAX_MARKED_BLOBS), marking(MAX_MARKED_BLOBS + 1)),
+        ({}, marking(cursor=b"short")),
+        ({"list": {}}, marking(1, oid=b"short")),
+        (marking(), marking(1, serial=b"short")),
+    ],
+)
+def test_the_limits_of_a_request(valid, invalid):
+    assert tier.check_tier(pb.Tier(**{"epoch": 1, "token": TOKEN} | valid)) is None
+    assert tier.check_tier(pb.Tier(**{"epoch": 1, "token": TOKEN} | invalid)).reason == pb.INVALID
+
+
+def test_an_epoch_must_fit_into_the_name_of_its_object():
+    assert tier.check_blob_store(pb.CheckBlobStore(epoch=EPOCH_LIMIT - 1)) is None
+    assert tier.check_blob_store(pb.CheckBlobStore(epoch=EPOCH_LIMIT)).reason == pb.INVALID
+
+
+@pytest.mark.parametrize("is_packing", [False, True])
+def test_only_objects_that_an_offloader_wrote_and_no_database_needs_are_unused(leader, is_packing):
+    if is_packing:
+        feed(leader.engine, pb.Command(pack=pb.PackCommand(pack_id=b"P" * 16, tid=p64(10))).SerializeToString())
+    unused = [str(KEY._replace(epoch=2)), str(KEY._replace(oid=p64(2))), str(KEY._replace(folder="a" * 32))]
+    (event,) = leader.ask(find_unused={"keys": ["blobs/notes", str(KEY), *unused]})
+    assert (event.tier.unused, event.tier.is_packing) == (unused, is_packing)
+
+
+def test_queries_describe_the_timeline_and_the_offloaded_blobs(leader):
+    leader.driver.committed_membership = replace(leader.driver.membership, history="new", past=("old",))
+    reply = leader.ask()[0].tier
+    assert (reply.history, reply.past, reply.clock, reply.low_disk_space) == ("new", ["old"], 100_000, False)
+    assert [(each.name, each.folder, each.blobs, each.bytes) for each in reply.databases] == [
+        ("", "default", 1, 10)
+    ]
+    for folder, after, count in (("default", "", 1), ("default", str(KEY), 0), ("a" * 32, "", 0)):
+        assert len(leader.ask(list={"folder": folder, "after": after})[0].tier.blobs) == count
+    leader.level -= 1
+    assert leader.ask()[0].HasField("failure")
+
+
+def test_the_status_has_the_times_of_the_offloaders_reports(leader):
+    for leader.time, report in ((1, {"swept": True}), (2, {"complete": True}), (3, {"problem": "slow"})):
+        leader.ask(epoch=1, token=TOKEN, report=report)
+        leader.driver.apply()
+    assert tier.tier_status(leader.driver.databases, Mock(location="")) == TierStatus(
+        blobs=1, bytes=10, epoch=1, swept=1, complete=2, reported=3, problem="slow"
+    )
+    unused = FakeDriver().databases
+    assert tier.tier_status(unused, Mock(location="")) is None
+    assert tier.tier_status(unused, leader.store) == TierStatus(location="the-bucket")
+    assert [tier.has_offloaded_blobs(each) for each in (unused, leader.driver.databases)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("fate", "reason"),
+    [
+        ("applied", None),
+        ("fenced", None),  # the offloader sees the current epoch in the response
+        ("rejected", pb.INVALID),
+        ("replaced", pb.LEADERSHIP_LOST),
+        ("deposed", pb.LEADERSHIP_LOST),
+        ("follower", pb.NOT_LEADER),
+    ],
+)
+def test_a_mark_gets_one_response_once_its_fate_is_known(leader, fate, reason):
+    leader.driver.propose(tier_command(confirm=True))  # an entry that nobody waits for
+    leader.driver.role = Role.FOLLOWER if fate == "follower" else Role.LEADER
+    fields = {"folder": "other" if fate == "rejected" else "default", "cursor": p64(10)}
+    events = leader.ask(epoch=1 + (fate == "fenced"), token=TOKEN, mark=fields)
+    assert len(events) == (fate == "follower")
+    leader.driver.term += fate == "replaced"
+    if fate == "deposed":
+        leader.driver.become(Role.FOLLOWER, 2)
+        assert events
+    leader.driver.apply()
+    (event,) = events
+    assert event.tier.state.epoch == 1 if reason is None else event.failure.reason == reason
+
+
+def test_pending_proposals_are_limited(leader):
+    for _ in range(2):
+        assert not any(leader.ask(confirm=True) for _ in range(tier.MAX_PROPOSALS))
+        assert leader.ask(confirm=True)[0].failure.reason == pb.BUSY
+        leader.driver.apply()
+
+
+@pytest.mark.parametrize(
+    ("result", "reason", "retry_after_ms"),
+    [
+        (b"789", None, 0),
+        (b"78", pb.INTERNAL, 0),
+        (Missing("the-bucket"), pb.INTERNAL, 0),
+        (Overloaded("the-bucket"), pb.BUSY, tier.RETRY_AFTER_MS),
+        (ObjectUnavailable("the-bucket"), pb.BUSY, tier.OUTAGE_RETRY_AFTER_MS),
+        (Unavailable("the-bucket"), pb.BUSY, tier.OUTAGE_RETRY_AFTER_MS),
+    ],
+)
+@pytest.mark.parametrize("is_scoped", [False, True])
+def test_a_read_gets_all_its_bytes_or_a_failure(leader, result, reason, retry_after_ms, is_scoped):
+    events = leader.send("load_blob", pb.LoadBlob(oid=KEY.oid, serial=KEY.serial, offset=7), is_scoped)
+    *arguments, _session, done = leader.store.read.call_args.args
+    assert arguments == [str(KEY), 7, 3]
+    done(result)
+    (event,) = events
+    if reason is None:
+        assert event == result
+    else:
+        assert (event.failure.reason, event.failure.retry_after_ms) == (reason, retry_after_ms)
+        assert ("the-bucket" in event.failure.message) != is_scoped
+
+
+@pytest.mark.parametrize(
+    ("epoch", "result", "message"),
+    [
+        (1, encode_token(TOKEN), ""),
+        (1, encode_token(b"O" * 16), "not the offloader's store"),
+        (1, Missing(), "not the offloader's store"),
+        (1, Unavailable("down"), "down"),
+        (0, b"{", ""),
+        (0, Unavailable("down"), "down"),
+    ],
+)
+def test_only_the_epochs_token_proves_that_a_node_reads_the_offloaders_store(leader, epoch, result, message):
+    events = leader.send("check_blob_store", pb.CheckBlobStore(epoch=epoch, token=TOKEN))
+    call = leader.store.read.call_args
+    assert call.args[:2] == (epoch_key(1) if epoch else owner_key(1), 0) and not call.kwargs.get("may_be_empty")
+    call.args[-1](result)
+    (event,) = events
+    assert event.HasField("tier") == (not message) and message in event.failure.message
+
+
+@pytest.mark.parametrize("end", ["space is freed", "pacing times out", "offloader is silent"])
+def test_uploads_wait_for_a_full_follower_only_while_that_can_help(leader, monkeypatch, end):
+    monkeypatch.setattr(tier, "now", clock := Mock(return_value=50.0))
+    responder = Mock()
+    leader.full_peers.add(2)
+    assert leader.handlers.reject_chunk(responder)
+    failure = responder.reject.call_args.args[0]
+    assert (failure.reason, failure.retry_after_ms) == (pb.STORAGE_FULL, tier.RETRY_AFTER_MS)
+    if end == "offloader is silent":
+        leader.time += tier.OFFLOADER_SILENCE_SECONDS
+    else:
+        clock.return_value += tier.MAX_PACING_SECONDS
+    if end == "space is freed":
+        leader.full_peers.clear()
+    assert not leader.handlers.reject_chunk(responder)
+    leader.full_peers.add(2)
+    assert bool(leader.handlers.reject_chunk(responder)) == (end == "space is freed")
