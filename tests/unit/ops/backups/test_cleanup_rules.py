@@ -1,0 +1,210 @@
+"""Which files a cleanup deletes, and what it verifies first. The backups have no database."""
+
+import os
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.client.backup.manifest import blob_name, manifest_name
+from raftstorage.client.backup.segment import Revision
+from raftstorage.client.backup.stores import Corrupt, File, Missing, Refused
+from raftstorage.ops.backups import cleanup, prune
+from raftstorage.ops.backups.cleanup import GRACE_SECONDS, ObsoleteFiles, delete_files, find_obsolete_files
+from raftstorage.proto.stores import window
+from raftstorage.proto.tids import Z64
+
+from tests.unit.ops.backups.mocks import DAY, HOUR, NOW, MockClock, attempt
+from tests.unit.ops.backups.segments import (
+    add_segment,
+    make_archive,
+    store_blob,
+    tid,
+    update_manifest,
+    write_items,
+)
+
+SINCE = NOW - GRACE_SECONDS
+
+
+def set_time(archive, name, time):
+    os.utime(f"{archive.store.name}/{name}", (time, time))
+    return archive.store.stat(name)
+
+
+def create(archive, name, time):
+    archive.store.create(name, b"data")
+    return set_time(archive, name, time)
+
+
+def segment_name(after):
+    return f"segments/{tid(after).hex()}-00000000.zst"
+
+
+def make_manifests(path, times):
+    """Return a backup whose manifests have these times, oldest first."""
+    archive = make_archive(path, database_time=NOW)
+    for _ in times[1:]:
+        update_manifest(archive)
+    for number, time in enumerate(times, 1):
+        set_time(archive, manifest_name(number), time)
+    return archive
+
+
+def list_numbers(archive):
+    return sorted(number for number, _ in archive.list_manifests())
+
+
+@pytest.mark.parametrize(
+    ("ages", "options", "kept"),
+    [
+        pytest.param([DAY + 3, DAY + 2, DAY + 1, DAY], {}, [3, 4], id="the latest two"),
+        pytest.param([602, 601, 600, 599, 2, 1], {}, [2, 3, 4, 5, 6], id="ten minutes and their predecessor"),
+        pytest.param([1300, 1250, 1100, 1000, 1, 1], {}, [2, 4, 5, 6], id="one for each interval"),
+        pytest.param([2 * DAY, DAY, 6 * HOUR + 1, 1, 1], {}, [3, 4, 5], id="one before the grace period"),
+        pytest.param([2 * DAY, DAY, 6 * HOUR, 1, 1], {}, [2, 3, 4, 5], id="the grace period is inclusive"),
+        pytest.param([2 * DAY + 1, 2 * DAY, DAY, 1, 1], {"is_damaged": True}, [1, 2, 3, 4, 5], id="damage"),
+        pytest.param([DAY + 3, DAY + 2, DAY + 1, DAY], {"is_bucket": True}, [1, 2, 3, 4], id="a slow bucket"),
+        pytest.param([DAY] * 12 + [1, 1], {}, [12, 13, 14], id="a backlog"),
+    ],
+)
+def test_the_manifests_that_stay(tmp_path, monkeypatch, ages, options, kept):
+    monkeypatch.setattr(cleanup, "MIN_RETAINED_MANIFESTS", 2)
+    monkeypatch.setattr(cleanup, "MAX_SEARCHED_MANIFESTS", 3)
+    MockClock(monkeypatch, cleanup)
+    archive = make_manifests(tmp_path, [NOW - age for age in ages])
+    archive.store.can_be_unmounted = not options.get("is_bucket")
+    cleanup.clean_up(archive, is_damaged=options.get("is_damaged", False))
+    assert list_numbers(archive) == kept
+
+
+@pytest.mark.parametrize("with_blobs", [False, True])
+def test_only_old_files_that_no_recent_manifest_needs_are_obsolete(tmp_path, with_blobs):
+    archive, names = make_archive(tmp_path), {}
+    for label, time in ("expired", SINCE - 2), ("before", SINCE - 1), ("after", SINCE), ("current", NOW):
+        blob = store_blob(archive, label.encode())
+        part = write_items(archive, 0, 1, [1, Revision(Z64, b"root", blob=blob)])
+        update_manifest(archive, parts=[part])
+        set_time(archive, archive.manifest.file_name, time)
+        names[label] = [set_time(archive, name, 0) for name in (part.name, blob_name(blob.digest))]
+    old = [create(archive, name, SINCE - 1) for name in (segment_name(1), blob_name(b"\xff" * 32))]
+    for name in (segment_name(2), blob_name(bytes(32))):
+        create(archive, name, SINCE)
+    for name in ("segments/notes", "blobs/00/notes"):
+        create(archive, name, 0)
+    found = find_obsolete_files(archive, NOW, with_blobs=with_blobs)
+    assert list(found.segments) == [names["expired"][0], old[0]]
+    assert list(found.blobs) == [names["expired"][1], old[1]] * with_blobs
+
+
+@pytest.mark.parametrize("max_held", [2, 100])
+def test_the_first_segment_is_deleted_first_and_then_the_oldest(tmp_path, monkeypatch, max_held):
+    monkeypatch.setattr(cleanup, "MAX_HELD_FILES", max_held)
+    archive = make_archive(tmp_path, 1)
+    files = [create(archive, segment_name(after), time) for after, time in enumerate((9, 3, 2, 5, 4), 1)]
+    assert list(find_obsolete_files(archive, NOW).segments) == [files[number] for number in (0, 2, 1, 4, 3)]
+
+
+@pytest.mark.parametrize(
+    ("name", "damaged", "are_own", "is_deleted"),
+    [
+        (segment_name(2), 0, False, True),
+        (segment_name(1), 0, False, False),
+        (segment_name(2), 1, False, False),
+        (segment_name(2), 1, True, True),
+        (blob_name(bytes(32)), 0, False, False),
+        ("CUT-999999999998.json", 1, False, True),
+    ],
+)
+def test_a_file_stays_while_a_segment_that_may_replace_it_is_corrupt(tmp_path, name, damaged, are_own, is_deleted):
+    archive = make_archive(tmp_path, 2, 2)
+    (tmp_path / archive.manifest.parts[damaged].name).write_bytes(b"corrupt")
+    later, file = create(archive, segment_name(4), 0), create(archive, name, 0)
+    outcome = attempt(delete_files, archive, ObsoleteFiles(segments=[later], blobs=[file]), are_own=are_own)
+    assert (outcome, archive.store.stat(name)) == ((None, None) if is_deleted else (Corrupt, file))
+
+
+@pytest.mark.parametrize(
+    ("name", "listed", "current", "is_deleted"),
+    [
+        (segment_name(9), NOW, NOW + 9, True),
+        (segment_name(9), NOW + 1, NOW + 1, False),
+        (blob_name(bytes(32)), NOW + 1, NOW + 1, False),
+        (blob_name(bytes(32)), 5, 6, True),
+        (blob_name(bytes(32)), 5, 7, False),
+        ("CUT-999999999998.json", NOW + 1, NOW + 1, True),
+    ],
+)
+def test_a_file_that_another_run_may_publish_stays(tmp_path, name, listed, current, is_deleted):
+    archive = make_manifests(tmp_path, [NOW])
+    files = ObsoleteFiles(blobs=[create(archive, name, current)._replace(time=listed)])
+    delete_files(archive, files)
+    assert (archive.store.stat(name) is None) == is_deleted
+    delete_files(archive, files, are_own=True)
+    assert archive.store.stat(name) is None
+
+
+@pytest.mark.parametrize(
+    ("after", "is_touched", "reads"),
+    [(0, False, 0), (6 * HOUR - 1, False, 0), (6 * HOUR, False, 1), (-1, False, 1), (0, True, 1)],
+)
+def test_a_verification_expires(tmp_path, monkeypatch, after, is_touched, reads):
+    clock, archive, verifier = MockClock(monkeypatch, cleanup), make_archive(tmp_path, 1), cleanup.Verifier()
+    verifier.verify(archive, parts := archive.manifest.parts)
+    clock.now += after
+    if is_touched:
+        set_time(archive, parts[0].name, 0)
+    archive.store.stream = Mock(wraps=archive.store.stream)
+    verifier.verify(archive, parts)
+    assert archive.store.stream.call_count == reads
+
+
+@pytest.mark.parametrize(
+    ("kind", "outcomes", "requests", "continues"),
+    [
+        ("backlog", "RRRRR", 3, False),
+        ("backlog", "RRdRRRd", 6, True),
+        ("backlog", "RR", 2, True),
+        ("blobs", "RRRRR", 3, True),
+    ],
+)
+def test_consecutive_refusals_end_a_kind_of_file(
+    tmp_path, monkeypatch, caplog, kind, outcomes, requests, continues
+):
+    """The store refuses ("R") or deletes ("d") each file."""
+    monkeypatch.setattr(cleanup, "MAX_CONSECUTIVE_REFUSALS", 3)
+    monkeypatch.setattr(window, "MAX_WINDOW_REQUESTS", 1)
+    MockClock(monkeypatch, cleanup)
+    archive = make_archive(tmp_path)
+
+    def remove(name):
+        if name == "R":
+            raise Refused("it is locked")
+
+    for _ in range(2):
+        archive.store.remove = Mock(side_effect=remove)
+        files = {kind: [File(each, 0, 0) for each in outcomes], "cuts": [File("c", 0, 0)]}
+        delete_files(archive, ObsoleteFiles(**files))
+        assert (
+            "".join(call.args[0] for call in archive.store.remove.mock_calls)
+            == outcomes[:requests] + "c" * continues
+        )
+    assert len(caplog.records) == 1 and archive.manifest.refused == NOW
+
+
+@pytest.mark.parametrize(("is_listed", "expected"), [(True, Missing), (False, [])])
+def test_the_blobs_of_a_lost_segment_are_unknown_unless_a_repair_has_replaced_it(tmp_path, is_listed, expected):
+    archive = make_archive(tmp_path)
+    add_segment(archive, [[Revision(Z64, b"root", blob=(blob := store_blob(archive, b"blob")))]])
+    (part,), name = archive.manifest.parts, blob_name(blob.digest)
+    set_time(archive, archive.manifest.file_name, 0)
+    set_time(archive, name, 0)
+    if not is_listed:
+        update_manifest(archive, parts=[write_items(archive, 0, 1, [1, Revision(Z64, b"root", blob=blob)])])
+    found = find_obsolete_files(archive, NOW, with_blobs=True)
+    archive.store.remove(part.name)
+    assert attempt(list, found.blobs) == expected
+
+
+def test_a_dry_run_counts_the_obsolete_files(tmp_path):
+    archive = make_archive(tmp_path, 1)
+    files = [create(archive, name, 0) for name in (segment_name(1), blob_name(bytes(32)))]
+    assert prune.preview(archive, prune.Retention(days=1))[-2:] == (2, sum(each.size for each in files))

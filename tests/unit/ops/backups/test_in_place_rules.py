@@ -1,0 +1,184 @@
+"""The steps of a restore in place, and the records that it plans to write. Mocks replace the cluster."""
+
+from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
+
+import pytest
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.segment import PackEvent, Revision
+from raftstorage.client.backup.stores import BackupError, Missing
+from raftstorage.client.cluster.calls import gc_marker
+from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
+from raftstorage.ops.backups import in_place, in_place_plan
+from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Ancestry
+
+from tests.unit.ops.backups.mocks import MockClock, attempt, mock_names
+from tests.unit.ops.backups.segments import make_archive, tid, update_manifest, write_items
+
+COMMITTED = tid(9)
+
+
+def refuse(reason):
+    return RequestRefused(pb.Failure(reason=reason))
+
+
+@pytest.fixture
+def world(monkeypatch):
+    mocks = mock_names(monkeypatch, in_place, "RestorePlan compare_restore_point require_not_filling gc_marker")
+    target, plan, clock = mocks.target, mocks.RestorePlan.return_value, MockClock(monkeypatch, in_place)
+    target.read.return_value.size.objects, target.commit.return_value = 1, COMMITTED
+    plan.configure_mock(target=target, saved_tid=tid(1), objects=1, is_referenced=False)
+    plan.catch_up.return_value, plan.build_commit.return_value.cluster = 0, target
+    mocks.compare_restore_point.return_value = Ancestry.ANCESTOR
+    return SimpleNamespace(mocks=mocks, target=target, plan=plan, clock=clock)
+
+
+def restore(world, *confirm):
+    return in_place.restore_in_place([(RestorePoint("1", Mock(), tid(1)), world.target)], *confirm).tid
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "plans", "expected"),
+    [
+        ([COMMITTED], 1, COMMITTED),
+        ([refuse(pb.CONFLICT)] * 4 + [COMMITTED], 1, COMMITTED),
+        ([refuse(pb.CONFLICT)] * 5, 1, BackupError),
+        ([refuse(pb.NO_UPLOAD)] * 4 + [COMMITTED], 5, COMMITTED),
+        ([refuse(pb.NO_UPLOAD)] * 5, 5, BackupError),
+        ([refuse(pb.INVALID)], 1, BackupError),
+        ([CommitOutcomeUnknown("timeout")], 1, CommitOutcomeUnknown),
+    ],
+)
+def test_a_commit_is_repeated_only_if_it_has_certainly_failed(world, outcomes, plans, expected):
+    world.target.commit.side_effect, confirm = outcomes, Mock(return_value=True)
+    assert attempt(restore, world, confirm) == expected
+    assert (world.target.commit.call_count, world.plan.compare.call_count) == (len(outcomes), plans)
+    assert world.target.call_leader.call_count == 2 * len(outcomes)  # each hold is released
+    assert world.mocks.require_not_filling.call_count == 1 + len(outcomes)
+    assert confirm.call_count == 1 and world.plan.copier.discard_on_error.call_count == plans
+
+
+@pytest.mark.parametrize("is_referenced", [False, True])
+@pytest.mark.parametrize(("is_confirmed", "objects"), [(False, 1), (True, 0)])
+def test_nothing_is_committed_without_a_confirmation_or_a_change(world, is_confirmed, objects, is_referenced):
+    world.plan.configure_mock(objects=objects, is_referenced=is_referenced)
+    assert restore(world, lambda _: is_confirmed) is None
+    assert not (world.target.commit.called or world.target.call_leader.called)
+    assert world.mocks.gc_marker.store_mark.called == (is_confirmed and is_referenced)
+
+
+@pytest.mark.parametrize("ancestry", [each for each in Ancestry if each is not Ancestry.ANCESTOR])
+def test_only_a_proven_ancestor_is_restored(world, ancestry):
+    world.mocks.compare_restore_point.return_value = ancestry
+    is_disproven = ancestry in (Ancestry.AHEAD, Ancestry.DIVERGED)
+    with pytest.raises(BackupError, match="of another database" if is_disproven else "nothing proves"):
+        restore(world)
+
+
+@pytest.mark.parametrize(("backlogs", "rounds"), [([100], 1), ([101, 100], 2), ([101] * 10, 10)])
+def test_writers_are_held_once_the_backlog_is_small_and_until_they_have_drained(world, backlogs, rounds):
+    world.plan.catch_up.side_effect = [*backlogs, 0]
+    replies = [(Mock(**{"writers_held.is_drained": each}),) for each in (False, True)]
+    world.target.call_leader.side_effect = [*replies, None]
+    assert restore(world) == COMMITTED
+    assert (world.plan.stage_blobs.call_count, world.plan.catch_up.call_count) == (rounds, rounds + 1)
+    assert world.clock.pauses == [in_place.DRAIN_POLL_SECONDS] and world.target.wait_for_replicas.called
+
+
+@pytest.mark.parametrize(("reason", "expected"), [(pb.READ_ONLY, BackupError), (pb.INVALID, None)])
+def test_a_missing_role_is_reported_before_the_work(world, reason, expected):
+    world.target.call_leader.side_effect = refuse(reason)
+    assert attempt(in_place.require_operator, world.target) is expected
+
+
+#: For each object: its record in the transactions 1 and 2, and its record and serial in the database.
+#: A missing transaction has not written the object, and None is a deletion.
+OBJECTS = {
+    "unchanged": ({1: b"a"}, (b"a", 1)),
+    "created later": ({}, (b"a", 3)),
+    "changed": ({1: b"a", 2: b"bb"}, (b"c", 3)),
+    "changed back": ({2: b"a"}, (b"a", 4)),
+    "removed": ({1: b"ddd"}, None),
+    "deleted before": ({1: b"a", 2: None}, (b"a", 3)),
+    "collected before": ({1: b"a"}, None),
+    "collected and stored again": ({1: b"a", 2: b"eeee"}, None),
+    "created last": ({}, (b"a", 4)),
+}
+OIDS = {name: tid(1 + 511 * number) for number, name in enumerate(OBJECTS)}
+
+
+@pytest.fixture
+def plan(tmp_path, monkeypatch):
+    """A plan that returns a database with OBJECTS to the transaction 2."""
+    archive, items = make_archive(tmp_path), []
+    for number in (1, 2):
+        items += [
+            number,
+            *(Revision(OIDS[key], saved[number]) for key, (saved, _) in OBJECTS.items() if number in saved),
+        ]
+        items += [PackEvent(tid(1), True, [OIDS[key] for key in OBJECTS if "collected" in key])] * (number == 1)
+    items += [3, Revision(OIDS["unchanged"], b"later")]
+    update_manifest(archive, parts=[write_items(archive, 0, 3, items)], packed=tid(1), keeps_garbage=False)
+    mocks = mock_names(monkeypatch, in_place_plan, "SpooledParts TransactionReader fill_large_records")
+    monkeypatch.setattr(gc_marker, "is_or_was_marked", lambda _: False)
+    records = [
+        {"oid": OIDS[key], "record": {"data": now[0], "serial": tid(now[1])}}
+        for key, (_, now) in OBJECTS.items()
+        if now
+    ]
+    target = MagicMock(**{"read_point.return_value": tid(4), "limits.max_record_bytes": 4})
+    target.limits.max_transaction_bytes = 1 << 20
+    target.read.return_value.current = pb.CurrentPage(records=records, pack_version=b"first")
+    plan = RestorePlan(RestorePoint("1", Archive(archive.store), tid(2)), target)
+    plan.mocks = mocks
+    return plan
+
+
+def list_written(plan):
+    records = (call.args[0] for call in plan.mocks.SpooledParts.return_value.add.mock_calls)
+    return {each.oid: each.data for each in records}
+
+
+def test_a_plan_writes_the_objects_that_existed_and_differ_now(plan):
+    plan.compare()
+    expected = {OIDS["changed"]: b"bb", OIDS["removed"]: b"ddd", OIDS["collected and stored again"]: b"eeee"}
+    assert list_written(plan) == expected
+    assert (plan.objects, plan.record_bytes, plan.newer_objects, plan.classes) == (3, 9, 3, {"?": 3})
+
+    changed = [{"oid": oid} for oid in (*OIDS.values(), tid(2))]
+    plan.mocks.TransactionReader().pages.return_value = [pb.Transactions(transactions=[{"records": changed}] * 2)]
+    plan.target.read_point.return_value = tid(6)
+    assert plan.catch_up() == 2
+    plan.mocks.TransactionReader().pages.assert_called_once_with(tid(5), tid(6), only_oids=True)
+    assert list_written(plan) == expected | {OIDS["unchanged"]: b"a", OIDS["changed back"]: b"a"}
+    assert (plan.last_tid, plan.newer_objects) == (tid(6), 4)
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_plan_must_fit_into_one_transaction(plan, excess):
+    plan.target.limits.max_transaction_bytes = 9 + 3 * in_place_plan.RECORD_OVERHEAD_BYTES - excess
+    assert attempt(plan.compare) is (BackupError if excess else None)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda target: setattr(target.invalidations, "accepted_epoch", 2), PlanOutdated),
+        (lambda target: setattr(target.read().current, "pack_version", b"second"), PlanOutdated),
+        (lambda target: setattr(target.read, "side_effect", refuse(pb.PACKED)), PlanOutdated),
+        (lambda target: setattr(target.read, "side_effect", refuse(pb.INVALID)), RequestRefused),
+    ],
+    ids=["rollback", "pack", "packed snapshot", "other error"],
+)
+def test_a_pack_or_a_rollback_invalidates_a_plan(plan, change, expected):
+    plan.compare()
+    change(plan.target)
+    assert attempt(plan.catch_up) is expected
+
+
+def test_a_lost_segment_ends_the_plan(plan):
+    plan.source.archive.store.remove(plan.source.archive.manifest.parts[0].name)
+    assert attempt(plan.compare) is Missing
