@@ -700,8 +700,9 @@ def _commit_with_partners(vote: VotedTransaction, group: list[VotedTransaction])
 def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
     """Commit voted transactions atomically. Each one's `finish` then only delivers the tid."""
     try:
-        for each in votes:
+        for each in votes:  # mark all votes before anything can fail
             each._is_joint = True
+        for each in votes:
             each._hold_invalidation()
         for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             participants = [

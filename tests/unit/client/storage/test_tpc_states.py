@@ -1,0 +1,553 @@
+"""What a transaction sends, keeps and releases after each answer of a mock cluster."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import nullcontext
+from unittest.mock import ANY, Mock, call
+
+import pytest
+from raftstorage.client.cluster.calls.joint import ParticipantFailed
+from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, RequestRefused
+from raftstorage.client.routing.payload import Record, SpooledRecords
+from raftstorage.client.storage.commit import committer, joint, tpc
+from raftstorage.client.storage.commit.committer import Committer
+from raftstorage.client.storage.commit.tpc import ActiveTransaction, VotedTransaction, VoteTurnedBack
+from raftstorage.client.storage.errors import RecordTooLarge, UploadExpired
+from raftstorage.proto import PARTS_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+from ZODB.Connection import TransactionMetaData
+from ZODB.POSException import (
+    ConflictError,
+    POSKeyError,
+    ReadConflictError,
+    ReadOnlyError,
+    StorageError,
+    StorageTransactionError,
+    Unsupported,
+)
+
+ONE, TWO, THREE, BASE, NEWER, TID = (number.to_bytes(8) for number in (1, 2, 3, 10, 20, 30))
+LEADER = "a:1"
+COUNTER, MERGING, PLAIN = (
+    b"\x80\x03c%b\nq\x00.\x80\x03N." % name
+    for name in (b"BTrees.Length\nLength", b"BTrees.OOBTree\nOOBucket", b"persistent.list\nPersistentList")
+)
+
+
+def refusal(reason):
+    return RequestRefused(pb.Failure(reason=reason, oid=ONE))
+
+
+def vote_reply(*conflicts):
+    return pb.Event(vote={"conflicts": conflicts}), LEADER
+
+
+def conflict(oid=ONE, **fields):
+    return pb.Failure(**{"reason": pb.CONFLICT, "oid": oid, "serial": NEWER, "data": b"theirs"} | fields)
+
+
+def make_storage():
+    cluster = Mock(local_node=None, tracing=None, is_closed=False, addresses=["local"], wait_timeout=30)
+    cluster.limits = pb.Welcome(level=PARTS_LEVEL, host_id="host")
+    cluster.invalidations = Mock(epoch=0, accepted_epoch=0, latest=BASE, opened_at=ONE, held=None)
+    cluster.invalidations.finish.side_effect = lambda tid, callback, timeout: callback(tid)
+    cluster.call_leader.return_value, cluster.commit.return_value = vote_reply(), TID
+    cluster.read.return_value = pb.Event(record={"data": b"loaded"})
+    storage = Mock(cluster=cluster, _crs_untransform_record_data=bytes, getTid=lambda oid: NEWER)
+    storage.cache.is_locked.return_value = False
+    storage.tryToResolveConflict = lambda oid, committed, base, ours, theirs: ours + b"+" + theirs
+    return storage
+
+
+def begin(*, tid=None, has_blobs=False, transaction=None):
+    active = ActiveTransaction(make_storage(), transaction or TransactionMetaData(), tid, " ", 0)
+    if has_blobs:
+        active.blobs = Mock(upload=dict, attach_to=bytes)
+    return active, active.storage.cluster
+
+
+def read_body(body):
+    message = pb.Transaction.FromString(body)
+    records = {each.oid: (each.base_serial, each.data) for each in message.records}
+    return records, {each.oid: each.serial for each in message.checks}
+
+
+def list_aborts(cluster):
+    return [(each.args[0], each.args[1].message.transaction_id) for each in cluster.notify.call_args_list]
+
+
+def raises(error):
+    return pytest.raises(error) if error else nullcontext()
+
+
+@pytest.fixture(autouse=True)
+def isolate(monkeypatch):
+    monkeypatch.setattr(tpc, "require_not_filling", Mock())
+    monkeypatch.setattr(tpc, "_votes", joint.VoteGroups())
+    monkeypatch.setattr(committer, "_committers", type(committer._committers)())
+    for name in ("check_distinct_clusters", "record_lost_attempt", "record_open_gap", "wait_for_turn"):
+        monkeypatch.setattr(committer, name, Mock())
+    monkeypatch.setattr(committer, "begin_commit", lambda: 7)
+
+
+@pytest.mark.parametrize(
+    ("record", "failure", "expected", "counted"),
+    [
+        (Record(ONE, BASE, b"ours"), conflict(), b"ours+theirs", "resolved"),
+        (Record(ONE, BASE, b"ours"), conflict(data=b""), b"ours+loaded", "resolved"),
+        (Record(ONE, BASE, b"ours"), conflict(serial=b""), b"ours", None),  # a pack has removed the object
+        (Record(ONE, BASE, b"ours"), conflict(reason=pb.READ_CONFLICT), ReadConflictError, "read"),
+        (Record(ONE, BASE, b"ours"), conflict(TWO), ConflictError, "read"),
+        (Record(ONE, BASE, b"checked"), conflict(), ConflictError, "write"),
+        (Record(ONE, BASE, b"unmergeable"), conflict(), ConflictError, "write"),
+        (Record(ONE, Z64, b"ours"), conflict(), ConflictError, "write"),
+        (Record(ONE, Z64, tpc.NEW_ROOT), conflict(), ConflictError, "write"),
+        (Record(ONE, BASE, b"ours", blob=pb.Blob()), conflict(data=b""), ConflictError, "write"),
+        (Record(ONE, BASE, no_data=True), conflict(), ConflictError, "write"),
+        (Record(ONE, BASE, no_data=True), conflict(serial=b""), POSKeyError, None),
+        (Record(Z64, Z64, tpc.NEW_ROOT), conflict(Z64), b"theirs", None),
+        (Record(Z64, Z64, b"ours"), conflict(Z64), ConflictError, "write"),
+        (Record(Z64, BASE, tpc.NEW_ROOT), conflict(Z64), tpc.NEW_ROOT + b"+theirs", "resolved"),
+    ],
+)
+def test_a_conflict_is_merged_only_from_a_common_ancestor(record, failure, expected, counted):
+    active, cluster = begin()
+    active._put(record)
+    if record.data == b"checked":
+        active.check(ONE, BASE)
+    if record.data == b"unmergeable":
+        active.storage.tryToResolveConflict = Mock(side_effect=ConflictError)
+    cluster.call_leader.side_effect = [vote_reply(failure), vote_reply()]
+    if isinstance(expected, bytes):
+        assert active.vote().resolved == ([] if expected == record.data else [record.oid])
+        sent = cluster.call_leader.call_args.args[0].message
+        assert read_body(sent.transaction) == ({record.oid: (failure.serial or Z64, expected)}, {})
+        assert sent.has_merged is (expected != record.data)
+    else:
+        with pytest.raises(expected):
+            active.vote()
+        active.abort()
+        assert not cluster.notify.called and not cluster.read.called, "nothing is locked, and nothing is loaded"
+    assert cluster.metrics.count_conflict.call_args_list == ([call(counted)] if counted else [])
+
+
+@pytest.mark.parametrize(("is_spooled", "merged"), [(False, b"ours+second"), (True, b"ours+theirs+second")])
+def test_a_second_merge_starts_from_the_original_record_while_that_is_in_memory(monkeypatch, is_spooled, merged):
+    monkeypatch.setattr(tpc, "MAX_MEMORY_RECORDS", 0 if is_spooled else 1)
+    active, cluster = begin()
+    active.store(ONE, BASE, b"ours")
+    cluster.call_leader.side_effect = [vote_reply(conflict()), vote_reply(conflict(data=b"second")), vote_reply()]
+    active.vote()
+    assert active.records[ONE].data == merged
+    active.store(ONE, BASE, b"again")
+    cluster.call_leader.side_effect = [vote_reply(conflict()), vote_reply()]
+    active.vote()
+    assert active.records[ONE].data == b"again+theirs"
+
+
+def test_a_vote_that_keeps_losing_gives_up_and_releases_its_locks():
+    active, cluster = begin()
+    active.store(ONE, BASE, b"ours")
+    first_id, cluster.call_leader.return_value = active.transaction_id, vote_reply(conflict())
+    with pytest.raises(ConflictError):
+        active.vote()
+    assert cluster.call_leader.call_count == tpc.MAX_VOTE_ROUNDS
+    assert list_aborts(cluster) == [(LEADER, first_id)]
+    assert active.transaction_id != first_id and len(active.transaction_id) == len(first_id) == 16
+
+
+def test_a_discarded_object_leaves_no_trace():
+    active, cluster = begin(has_blobs=True)
+    active.store(ONE, BASE, b"ours")
+    active.blobs.discard.assert_called_once_with(ONE)
+    cluster.call_leader.side_effect = [vote_reply(conflict()), vote_reply(), vote_reply()]
+    active.vote()
+    active.check(ONE, BASE)
+    active.mark_conflict(ONE)
+    active._undo_bases[ONE] = BASE
+    active.discard([ONE, TWO])
+    active.blobs.discard.assert_called_with(TWO)
+    assert not (active._bytes or active._unmerged or active._undo_bases) and active.conflict_oid is None
+    assert active.vote().resolved == [] and read_body(active.build_body()) == ({}, {})
+
+
+def test_the_size_limits_count_each_object_once():
+    active, cluster = begin()
+    cluster.limits.max_record_bytes, cluster.limits.max_transaction_bytes = 10, 20
+    for oid, size in ((ONE, 4), (ONE, 10), (TWO, 10), (TWO, 10)):
+        active.store(oid, BASE, bytes(size))
+    with pytest.raises(RecordTooLarge, match=r"transaction has \d+ bytes or more in 2 objects"):
+        active.build_body()
+    with pytest.raises(RecordTooLarge, match=f"object {THREE.hex()} has 11 bytes"):
+        active.store(THREE, BASE, bytes(11))
+    with pytest.raises(RecordTooLarge, match="transaction has 21 bytes or more in 3 objects"):
+        active.store(THREE, BASE, bytes(1))
+    cluster.limits.max_transaction_bytes = 0
+    cluster.limits.max_transaction_bytes = len(body := active.build_body())
+    assert active.build_body() == body
+
+
+@pytest.mark.parametrize(("max_bytes", "max_records", "is_spooled"), [(4, 2, False), (3, 2, True), (4, 1, True)])
+def test_records_beyond_either_memory_limit_are_spooled_and_not_cached(
+    monkeypatch, max_bytes, max_records, is_spooled
+):
+    monkeypatch.setattr(tpc, "MAX_MEMORY_BYTES", max_bytes)
+    monkeypatch.setattr(tpc, "MAX_MEMORY_RECORDS", max_records)
+    active, _ = begin()
+    active.store(ONE, BASE, b"ours")
+    active.delete(TWO, BASE)
+    assert isinstance(active.records, SpooledRecords) is is_spooled and active.records[TWO].no_data
+    assert active.commit(Mock()) == (TID, [])
+    assert active.storage.cache.store.call_args_list == (
+        [] if is_spooled else [call(ONE, b"ours", TID, None, TID)]
+    )
+
+
+@pytest.mark.parametrize(("serial", "error"), [(None, None), (ONE, None), (BASE, None), (NEWER, ConflictError)])
+def test_a_record_that_replaces_an_undo_must_not_have_a_later_base(monkeypatch, serial, error):
+    active, cluster = begin()
+    monkeypatch.setattr(tpc, "SnapshotReader", Mock())
+    monkeypatch.setattr(tpc, "Undo", lambda *_: Mock(build_records=lambda: [Record(ONE, BASE, b"undone")]))
+    assert active.undo(BASE, Mock()) == [ONE] and active.records[ONE].data == b"undone"
+    cluster.invalidations.wait_for.assert_called_once_with(cluster.read_point(), ANY)
+    active.store(TWO, NEWER, b"another")
+    with raises(error):
+        active.store(ONE, serial, b"ours")
+
+
+@pytest.mark.parametrize(
+    ("is_supported", "serial", "error"),
+    [(False, BASE, Unsupported), (True, Z64, ConflictError), (True, None, ConflictError)],
+)
+def test_a_deletion_needs_a_revision_and_current_nodes(is_supported, serial, error):
+    active, cluster = begin()
+    cluster.supports_level.return_value = is_supported
+    with pytest.raises(error):
+        active.delete(ONE, serial)
+    with raises(None if is_supported else Unsupported):
+        is_supported or active.undo(BASE, Mock())
+    assert not active.records
+
+
+@pytest.mark.parametrize("tid", [None, TID])
+@pytest.mark.parametrize(("oid", "serial"), [(Z64, None), (Z64, Z64), (Z64, BASE), (ONE, Z64)])
+def test_only_a_new_root_of_an_application_is_refused_during_a_copy(tid, oid, serial):
+    begin(tid=tid)[0].store(oid, serial, b"data")
+    assert tpc.require_not_filling.called is (oid == Z64 and serial != BASE and not tid)
+
+
+@pytest.mark.parametrize(("is_indexed", "is_maintained"), [(True, False), (True, True), (False, False)])
+def test_only_a_write_that_bypasses_the_indexes_is_logged_once(monkeypatch, caplog, is_indexed, is_maintained):
+    monkeypatch.setattr(tpc, "may_be_indexed", lambda data: is_indexed)
+    active, _ = begin()
+    if is_maintained:
+        active.transaction.maintains_indexes = True
+    for oid in (ONE, TWO):
+        active.store(oid, BASE, b"data")
+    assert caplog.text.count("indexes are not updated") == (is_indexed and not is_maintained)
+
+
+def test_an_explicit_tid_checks_everything_but_restored_records():
+    active, _ = begin(tid=TID)
+    for oid in (ONE, TWO):
+        active.restore(oid, None, BASE)
+    active.store(TWO, None, b"stored")
+    for oid, serial in ((ONE, BASE), (THREE, BASE), (THREE, NEWER)):
+        active.check(oid, serial)
+    assert active.records[ONE] == Record(ONE, no_data=True, data_tid=BASE)
+    assert read_body(active.build_body())[1] == {TWO: Z64, THREE: BASE}
+
+
+def test_a_retry_reserves_the_existing_objects_that_can_lose_a_conflict(monkeypatch):
+    from BTrees import Length, OOBTree  # noqa: F401 - only classes that are imported count
+
+    active, _ = begin()
+    oids = counter, checked, merging, plain, missing, deleted, new, read = [n.to_bytes(8) for n in range(1, 9)]
+    for oid, data in zip(oids, (COUNTER, COUNTER, MERGING, PLAIN, PLAIN.replace(b"list", b"gone")), strict=False):
+        active.store(oid, BASE, data)
+    active.delete(deleted, BASE)
+    active.store(new, None, PLAIN)
+    for oid in (checked, read):
+        active.check(oid, BASE)
+    contended = dict.fromkeys((checked, merging, plain, missing, deleted), True) | {read: False}
+    active.mark_conflict(TID)
+    assert active.conflict_oid == b"" and active.list_contended_objects() == contended
+    assert active.list_existing_objects() == contended | {counter: True}
+    assert list(filter(active.has_resolver, oids)) == [counter, checked, merging]
+    assert list(filter(active.can_merge, oids)) == [counter, merging]
+    active.mark_conflict(counter)
+    assert counter in active.list_contended_objects() and not active.can_merge(counter)
+    monkeypatch.setattr(tpc, "MAX_RESERVED_OIDS", 1)
+    active.mark_conflict(read)
+    assert active.list_existing_objects() == {read: False}
+
+
+@pytest.mark.parametrize("phase", ["vote", "commit", "joint commit"])
+@pytest.mark.parametrize(
+    ("error", "has_blobs", "is_upgraded", "attempts", "raised"),
+    [
+        (refusal(pb.NO_UPLOAD), True, False, tpc.MAX_UPLOAD_ATTEMPTS, UploadExpired),
+        (refusal(pb.NO_UPLOAD), False, True, 1, UploadExpired),
+        (refusal(pb.TOO_LARGE), True, False, 1, RecordTooLarge),
+        (refusal(pb.TOO_LARGE), True, True, 2, RecordTooLarge),
+        (ClientDisconnected("no leader"), True, True, 1, StorageError),
+    ],
+)
+def test_a_body_is_rebuilt_only_if_that_can_help(
+    monkeypatch, phase, error, has_blobs, is_upgraded, attempts, raised
+):
+    active, cluster = begin(has_blobs=has_blobs)
+
+    def supports_level(level):
+        cluster.limits = pb.Welcome(level=level if is_upgraded else 0)
+        return is_upgraded
+
+    cluster.limits.level, cluster.supports_level = PARTS_LEVEL - 1, supports_level
+    voted, send = VotedTransaction(active, b"first", LEADER, []), Mock(side_effect=error)
+    cluster.call_leader = cluster.commit = send
+    with pytest.raises(raised):
+        if phase == "joint commit":
+            monkeypatch.setattr(tpc, "commit_jointly", send := Mock(side_effect=ParticipantFailed(1, error)))
+            tpc._commit_jointly([begin()[0].vote(), voted])
+        active.vote() if phase == "vote" else voted.finish(Mock())
+    assert send.call_count == attempts
+    if has_blobs:
+        assert active.blobs.discard_uploads.call_count == (attempts - 1 if raised is UploadExpired else 0)
+        assert not active.blobs.keep_uploads.called
+    if attempts > 1 and phase == "commit":
+        assert send.call_args == call(ANY, active.build_body(), voted_at="", epoch=0, ticket=0)
+    if attempts > 1 and phase == "joint commit":
+        assert [each[2:4] for each in send.call_args.args[0]] == [(ANY, ""), (active.build_body(), "")]
+
+
+@pytest.mark.parametrize(
+    ("reason", "error"),
+    [(pb.CONFLICT, None), (pb.READ_CONFLICT, None), (pb.BUSY, ConflictError), (pb.RESERVED, VoteTurnedBack)],
+)
+def test_a_one_phase_commit_votes_only_after_a_conflict(reason, error):
+    active, cluster = begin()
+    active.ticket, cluster.commit.side_effect = 7, [refusal(reason), TID]
+    with raises(error):
+        assert active.commit(Mock()) == (TID, [])
+    sent = [(each.kwargs["voted_at"], each.kwargs["ticket"]) for each in cluster.commit.call_args_list]
+    assert sent == [("", 7), (LEADER, 0)][: 1 if error else 2]
+    assert cluster.invalidations.release.call_count == 1
+
+
+@pytest.mark.parametrize("obstacle", ["", "refusal", "tracing", "status", "rollback", "deletion", "undo", "blob"])
+def test_only_plain_revisions_are_voted_directly_on_an_in_process_node(obstacle):
+    active, cluster = begin()
+    cluster.local_node, cluster.tracing = Mock(), cluster if obstacle == "tracing" else None
+    cluster.local_node.vote.return_value = obstacle != "refusal"
+    cluster.invalidations.accepted_epoch = int(obstacle == "rollback")
+    active.message.status = b"xx" if obstacle == "status" else b" "
+    fields = {"deletion": {"no_data": True}, "undo": {"data_tid": BASE}, "blob": {"blob": pb.Blob()}}
+    active._put(Record(ONE, BASE, **fields.get(obstacle, {})))
+    for oid in (ONE, TWO):
+        active.check(oid, NEWER)
+    active.commit(Mock())
+    assert cluster.commit.call_args.kwargs["voted_at"] == (LEADER if obstacle else "local")
+    expected = [call(active.transaction_id, ANY, {ONE: BASE}, {TWO: NEWER})] if obstacle in ("", "refusal") else []
+    assert cluster.local_node.vote.call_args_list == expected and not active.storage.cache.store.called
+
+
+@pytest.mark.parametrize("databases", [1, 2])
+@pytest.mark.parametrize(
+    ("failing", "error"),
+    [("", None), ("hold", StorageError), ("commit", CommitOutcomeUnknown), ("finish", CommitOutcomeUnknown)],
+)
+def test_uploads_are_kept_exactly_while_the_outcome_is_unknown(monkeypatch, databases, failing, error):
+    transaction, callback = TransactionMetaData(), Mock()
+    first, *others = votes = [begin(has_blobs=True, transaction=transaction)[0].vote() for _ in range(databases)]
+    for each in votes:
+        each.join_group()
+    cluster = first.cluster
+    monkeypatch.setattr(tpc, "commit_jointly", cluster.commit)
+    if failing == "commit":
+        cluster.commit.side_effect = CommitOutcomeUnknown("lost")
+    elif failing:
+        getattr(cluster.invalidations, failing).side_effect = ClientDisconnected("closed")
+    with raises(error) as raised:
+        assert first.finish(callback) == TID
+    assert first.blobs.keep_uploads.called is (error is CommitOutcomeUnknown)
+    is_committed = failing in ("", "finish")
+    assert first.blobs.commit.called is is_committed
+    assert cluster.invalidations.release.called is bool(error) and callback.called is (not error)
+    if failing == "finish":
+        assert (
+            len(raised.value._participants) == 2 if others else raised.value.transaction_id == first.transaction_id
+        )
+    for each in others:
+        assert each.blobs.keep_uploads.called is (failing == "commit")
+        assert each.cluster.invalidations.release.called is (not is_committed)
+        with raises(None if is_committed else StorageTransactionError):
+            assert each.finish(callback) == TID
+        each.abort()
+        assert not each.cluster.commit.called and each.cluster.notify.called is (not is_committed)
+    assert not tpc._votes
+
+
+@pytest.mark.parametrize("state", ["begun", "vote lost", "voted", "voted again", "explicit tid"])
+def test_an_abort_releases_the_uploads_and_any_locks(state):
+    active, cluster = phase, _ = begin(has_blobs=True, tid=TID if state == "explicit tid" else None)
+    cluster.call_leader.side_effect = ClientDisconnected("lost") if state == "vote lost" else None
+    if state != "begun":
+        with raises(StorageError if state == "vote lost" else None):
+            phase = active.vote()
+            phase.join_group()
+    expected = [("" if state == "vote lost" else LEADER, active.transaction_id)] if "vote" in state else []
+    if state == "voted again":
+        phase.withdraw()
+        cluster.call_leader.return_value = pb.Event(vote={"conflicts": [conflict()]}), "b:1"
+        with pytest.raises(ConflictError):
+            phase.repeat()
+        assert not cluster.call_leader.call_args.args[0].message.has_merged
+        expected.append(("b:1", active.transaction_id))
+    assert bool(tpc._votes) is state.startswith("voted")
+    phase.abort()
+    assert list_aborts(cluster) == expected and not tpc._votes
+    active.blobs.discard_uploads.assert_called_once()
+
+
+# ---- Committer ----
+
+
+def make_committer(*, reservations=True):
+    storage = make_storage()
+    storage.cluster.limits.reserves = True
+    return Committer(storage, False, reservations), storage.cluster, TransactionMetaData()
+
+
+@pytest.mark.parametrize("reservations", [False, True])
+@pytest.mark.parametrize("is_behind_zeo", [False, True])
+@pytest.mark.parametrize("tid", [None, TID])
+def test_a_commit_begins_with_its_snapshot_and_its_ticket(monkeypatch, reservations, is_behind_zeo, tid):
+    monkeypatch.setattr(committer, "count_zeo_storages", count := Mock(return_value=int(is_behind_zeo)))
+    made, _, transaction = make_committer(reservations=reservations)
+    made.thread_state.began_at = -1.0
+    for is_first in (True, False):
+        made.begin(transaction, tid, " ")
+        active = made.require_active(transaction)
+        assert active.message.snapshot == (b"" if tid else ONE if is_behind_zeo else BASE)
+        assert active.ticket == (7 if reservations and not tid else 0)
+        assert active.began_at == (-1.0 if is_first else active.committing_since) != 0
+        assert made.current_transaction() is transaction
+        made.abort(transaction)
+    assert count.call_count == committer.check_distinct_clusters.call_count == 1
+    made.register_database(object())
+    made.begin(transaction, tid, " ")
+    assert made.has_database and count.call_count == committer.check_distinct_clusters.call_count == 2
+
+
+@pytest.mark.parametrize("misuse", ["begin", "nested", "copy", "foreign vote", "early finish", "read-only"])
+def test_calls_out_of_order_are_refused(misuse):
+    made, _, transaction = make_committer()
+    made.begin(transaction, None, " ")
+    made.abort(other := TransactionMetaData())
+    made.is_read_only, made._commit_lock = misuse == "read-only", Mock(acquire=Mock(side_effect=AssertionError))
+    function, text = {
+        "begin": (lambda: made.begin(transaction, None, " "), "already called"),
+        "nested": (lambda: made.begin(other, None, " "), "wait for itself"),
+        "copy": (lambda: made.copy_transactions(other, progress=None), "wait for itself"),
+        "early finish": (lambda: made.finish(transaction, Mock()), "before tpc_vote"),
+    }.get(misuse, (lambda: made.vote(other), None))
+    with pytest.raises(ReadOnlyError if made.is_read_only else StorageTransactionError, match=text):
+        function()
+    assert made.current_transaction() is (None if misuse == "early finish" else transaction)
+
+
+def test_a_gap_is_recorded_once_after_each_run_of_packed_transactions():
+    (made, _, transaction), counts = make_committer(), []
+    for tid, status in ((TID, " "), (TID, "p"), (TID, "p"), (TID, " "), (TID, " "), (TID, "p"), (None, " ")):
+        made.begin(transaction, tid, status)
+        made.abort(transaction)
+        counts.append(committer.record_open_gap.call_count)
+    assert counts == [0, 0, 0, 1, 1, 1, 2]
+
+
+@pytest.mark.parametrize("reservations", [False, True])
+@pytest.mark.parametrize("error", [None, refusal(pb.CONFLICT), ClientDisconnected(""), CommitOutcomeUnknown("")])
+def test_a_finish_releases_everything_but_aborts_only_after_a_definite_failure(monkeypatch, reservations, error):
+    monkeypatch.setattr(committer, "find_observer", Mock(return_value=(observer := Mock())))
+    made, cluster, transaction = make_committer(reservations=reservations)
+    made.begin(transaction, None, " ")
+    active = made.require_active(transaction)
+    active.store(ONE, BASE, PLAIN)
+    active.turn, active.blobs, cluster.commit.side_effect = Mock(), Mock(upload=dict, attach_to=bytes), error
+    assert made.vote(transaction) is None
+    with raises(error and Exception):
+        assert made.finish(transaction, Mock()) == TID
+    assert cluster.notify.called is isinstance(error, RequestRefused | ClientDisconnected)
+    assert active.turn.release.called and active.blobs.drop.called and not made._commit_lock.locked()
+    assert observer.on_commit.call_args_list == ([] if error else [call(cluster, {ONE: True})])
+    lost = call(cluster, {ONE: True}, [], ONE, False, active.began_at, active.committing_since)
+    is_lost = reservations and isinstance(error, RequestRefused)
+    assert committer.record_lost_attempt.call_args_list == ([lost] if is_lost else [])
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_the_callback_of_a_closed_database_cannot_fail_a_commit(is_closed):
+    made, cluster, transaction = make_committer()
+    made.begin(transaction, None, " ")
+    made.vote(transaction)
+    cluster.is_closed = is_closed
+    with raises(None if is_closed else AttributeError):
+        assert made.finish(transaction, Mock(side_effect=AttributeError)) == TID
+
+
+def test_a_commit_that_is_turned_back_waits_with_its_ticket_and_retries_without():
+    made, cluster, transaction = make_committer()
+    made.begin(transaction, None, " ")
+    active, cluster.commit.side_effect = made.require_active(transaction), [refusal(pb.RESERVED), TID]
+    assert made.commit_one_phase(transaction, Mock()) == (TID, []) and made.current_transaction() is None
+    committer.wait_for_turn.assert_called_once_with([(made, active)], 7)
+    assert [each.kwargs["ticket"] for each in cluster.commit.call_args_list] == [7, 0]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "abort", "close"])
+def test_a_suspended_commit_resumes_unless_it_was_aborted(meanwhile):
+    made, cluster, transaction = make_committer()
+    made.begin(transaction, None, " ")
+    made.vote(transaction)
+    phase, cluster.is_closed = made._phase, meanwhile == "close"
+    phase.active.turn = Mock()
+    made.suspend(phase)
+    made.suspend(phase)
+    made._owner = threading.Thread()
+    assert made.current_transaction() is None and not made._commit_lock.locked()
+    if meanwhile == "abort":
+        made.abort(transaction)
+        assert cluster.notify.called and phase.active.turn.release.called
+    with raises(None if meanwhile == "nothing" else StorageTransactionError):
+        made.resume(phase)
+        assert committer._list_commits_of_thread() == [(made, phase)]
+    assert made._commit_lock.locked() is (meanwhile == "nothing")
+
+
+@pytest.mark.parametrize(
+    ("waited", "since_failure", "timeout"), [(10, 1, 20), (30, 1, 2), (31, 1, None), (31, 2, 2), (31, 50, 2)]
+)
+def test_only_a_thread_past_its_timeout_trusts_a_recent_failure_to_find_a_leader(
+    monkeypatch, waited, since_failure, timeout
+):
+    made, cluster, _ = make_committer()
+    monkeypatch.setattr(committer, "time", clock := Mock())
+    cluster.read_point.side_effect = ClientDisconnected("no leader")
+    for clock.monotonic.return_value in (100, 100 + since_failure):
+        cluster.read_point.reset_mock()
+        with pytest.raises(StorageError, match="no leader"):
+            made._require_leader(waited)
+    assert cluster.read_point.call_args_list == ([call(timeout)] if timeout else [])
+
+
+@pytest.mark.parametrize(
+    ("last", "is_partial", "ends"), [(TID, False, True), (TID, True, False), (b"", False, False)]
+)
+def test_only_a_complete_copy_is_marked_as_ended(monkeypatch, last, is_partial, ends):
+    made, cluster, _ = make_committer()
+    monkeypatch.setattr(committer, "restore_all", Mock(return_value=last))
+    monkeypatch.setattr(committer, "end_copy", end_copy := Mock())
+    made.copy_transactions(Mock(_is_partial=True) if is_partial else object(), progress=None)
+    assert end_copy.call_args_list == ([call(cluster, TID)] if ends else [])
