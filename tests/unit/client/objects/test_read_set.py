@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import transaction
@@ -125,3 +126,23 @@ def test_each_node_of_a_tree_is_visited_once(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(ReadSet, "_add_explicit", lambda self, node: visited.append(id(node)))
     ReadSet().add(OOTreeSet(range(300)))
     assert len(visited) == len(set(visited)) > 10
+
+
+def test_an_unloaded_node_is_pending_until_it_is_loaded() -> None:
+    read_set, tree = ReadSet(), OOTreeSet(range(100))
+    nodes = [tree, *tree.__getstate__()[0][::2]]
+    for number, node in enumerate(nodes):
+        node._p_oid, node._p_serial = number.to_bytes(8), b"serial.."
+    ghost, state = nodes[-1], nodes[-1].__getstate__()
+    ghost._p_jar = Mock(setstate=lambda node: node.__setstate__(state))  # a mock connection
+    ghost._p_deactivate()
+    read_set.add(tree)
+    assert read_set.pending_nodes == {ghost._p_oid} and len(nodes) > 2
+    assert read_set.explicit == read_set.serials.keys() == {each._p_oid for each in nodes[:-1]}
+    ghost._p_activate()
+    ghost._p_serial = b"serial.."
+    read_set.add(ghost)
+    assert not read_set.pending_nodes and len(read_set.explicit) == len(nodes)
+    read_set.pending_nodes.add(b"another.")
+    read_set.clear()
+    assert not any(vars(read_set).values())

@@ -342,3 +342,11 @@ def test_a_wrapper_transforms_the_merged_record():
         changes = (lambda tree, _, key=key: tree.update({key: {}}) for key in (1, 2, 3))
         assert commit_concurrently(db, tree, *changes) == {1: "{}", 2: "{}", 3: "{}"}
         assert storage.load(tree._p_oid)[0].startswith(b".h")
+
+
+@pytest.mark.parametrize("deleter", [0, 1])
+@pytest.mark.parametrize(("value", "expected"), [(1, (0, 0, 2, 0)), (True, None)])
+def test_a_deletion_does_not_drop_a_change_that_leaves_the_value_equal(deleter, value, expected):
+    changes = [(0, 0, 1, value, 2, 0)]
+    changes.insert(deleter, (0, 0))
+    assert merge((0, 0, 1, 1), *changes) == expected
