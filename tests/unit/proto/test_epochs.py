@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 import pytest
-from raftstorage.proto.epochs import MAX_EPOCHS, UNRECORDED, Ancestry, Epoch, Position, Presence, compare
+from raftstorage.proto.epochs import (
+    MAX_EPOCHS,
+    UNRECORDED,
+    Ancestry,
+    Epoch,
+    Position,
+    Presence,
+    compare,
+    was_committed_separately,
+)
 
 ANCESTOR, ASSUMED, AHEAD, DIVERGED, UNKNOWN = Ancestry
 
@@ -60,3 +69,30 @@ def test_the_history_is_bounded():
     longer = FORGETFUL.begin_epoch(b"new")
     assert longer.epochs == (*FORGETFUL.epochs[1:], Epoch(b"new", tid(500), 2))
     assert Position.from_message(longer.to_message()) == longer
+
+
+@pytest.mark.parametrize(
+    ("last", "pack_steps", "expected"),
+    [
+        (0, 0, position(0, 0, A)),
+        (10, 1, position(10, 1, A)),
+        (10, 2, position(10, 2, A, B)),
+        (11, 0, position(11, 1, A, B)),
+        (20, 2, SOURCE),
+        (21, 2, position(21, 2, A, B, (UNRECORDED, 20, 2))),
+        (20, 3, position(20, 3, A, B, (UNRECORDED, 20, 2))),
+    ],
+)
+def test_a_copy_has_only_the_epochs_that_it_has_reached(last, pack_steps, expected):
+    assert SOURCE.at(tid(last), pack_steps) == expected
+    assert expected.at(tid(30), 9).epochs == (*expected.recorded.epochs, Epoch(UNRECORDED, *expected.recorded[:2]))
+    assert expected.epoch_ids <= SOURCE.epoch_ids and expected.shares_epoch(SOURCE)
+
+
+@pytest.mark.parametrize(
+    ("epoch", "separate"),
+    [((b"c", 10, 1), [11, 15]), (B, []), ((b"c", 10, 1, True), []), ((UNRECORDED, 10, 1), [])],
+)
+def test_transactions_are_separate_only_in_different_epochs_that_committed_them(epoch, separate):
+    other = position(15, 1, A, epoch)
+    assert [each for each in (10, 11, 15, 16) if was_committed_separately(SOURCE, other, tid(each))] == separate

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.backup.locations import open_store
-from raftstorage.proto.stores.interface import Exists, Refused, StoreError
+from raftstorage.proto.stores.interface import Exists, Missing, Refused, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
 
 
@@ -42,3 +42,50 @@ def test_write_once_storage_keeps_an_earlier_copy_only_if_it_is_complete(tmp_pat
 def test_an_empty_location_is_not_the_working_directory():
     with pytest.raises(StoreError, match="no blob store location"):
         open_blob_store("")
+
+
+@pytest.mark.parametrize(
+    ("code", "kind"),
+    [
+        (errno.ENOENT, Missing),
+        (errno.EACCES, Refused),
+        (errno.EROFS, Refused),
+        (errno.ENOSPC, Unavailable),
+        (errno.EIO, Unavailable),
+        (errno.ENOTDIR, StoreError),
+    ],
+)
+def test_a_failed_creation_leaves_no_file_and_says_whether_a_retry_may_help(tmp_path, monkeypatch, code, kind):
+    monkeypatch.setattr(os, "link", Mock(side_effect=OSError(code, "reason")))
+    with pytest.raises(StoreError, match="name is missing" if kind is Missing else "name: reason$") as raised:
+        open_blob_store(str(tmp_path)).create("name", b"data")
+    assert type(raised.value) is kind and not read_files(tmp_path)
+
+
+def test_a_listing_is_sorted_and_descends_only_below_a_directory(tmp_path):
+    store = open_blob_store(str(tmp_path))
+    for name in ("b", "a2", "a1", ".hidden", "d/z", "d/.hidden", "d/sub/x", "d/so"):
+        store.create(name, b"")
+    (tmp_path / "d/link").symlink_to(tmp_path)
+    listings = {
+        "": ["a1", "a2", "b"],
+        "a": ["a1", "a2"],
+        "d/": ["d/so", "d/sub/x", "d/z"],
+        "d/s": ["d/so"],
+        "e/": [],
+    }
+    assert {prefix: [each.name for each in store.files(prefix)] for prefix in listings} == listings
+
+
+def test_only_old_partial_files_and_old_empty_epochs_are_removed(tmp_path):
+    epoch = "blobs/database/00000000000"
+    removed = [f"{epoch}1", ".new.12345678", f"{epoch}3/.{'0' * 16}-{'1' * 16}.12345678"]
+    old, recent = [".notes.12345678", f"{epoch}4/blob", f"{epoch}4"], [".new.87654321", f"{epoch}2"]
+    for number in range(1, 5):
+        (tmp_path / f"{epoch}{number}").mkdir(parents=True)
+    for name in (*removed, *old, *recent):
+        (tmp_path / name).touch()
+        if name not in recent:
+            os.utime(tmp_path / name, (0, 0))
+    open_blob_store(str(tmp_path)).remove_partial_files()
+    assert [name for name in (*removed, *old, *recent) if (tmp_path / name).exists()] == [*old, *recent]
