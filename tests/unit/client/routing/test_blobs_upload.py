@@ -250,3 +250,31 @@ def test_a_permanent_rejection_is_returned() -> None:
     world.fill()
     world.fail(pb.UNSUPPORTED)
     assert world.result.failure.reason == pb.UNSUPPORTED
+
+
+def test_a_new_leader_ends_a_pause_and_a_full_disk_shortens_the_timeout() -> None:
+    world = UploadDriver()
+    world.context = world.context._replace(disk_full_timeout=2.0)
+    world.begin(1)
+    world.fill()
+    begun = world.now
+    world.fail(pb.STORAGE_FULL, retry_after_ms=60_000)
+    assert world.tell(Signal.TOPOLOGY_CHANGED) is None
+    world.table.update_leader(pb.Leader(term=2, node_id=2, address="b"))
+    world.note(world.tell(Signal.TOPOLOGY_CHANGED))
+    assert (world.fill(), world.latest[0].address, world.now) == ([0], "b", begun)
+    with pytest.raises(StorageFull):
+        while True:
+            world.tell(Signal.TIMEOUT)
+    assert world.now - begun == pytest.approx(2.0)
+
+
+def test_only_the_loss_of_the_current_stream_ends_an_attempt() -> None:
+    world = UploadDriver()
+    world.begin(1)
+    world.fill()
+    world.tell(StreamLost("a", world.latest[0].attempt - 1))
+    world.table.update_leader(pb.Leader(term=2, node_id=1, address="a"))
+    world.tell(Signal.TOPOLOGY_CHANGED)
+    world.stored(1)
+    assert (world.result.blob_stored.size, world.retries) == (CHUNK, 0)

@@ -224,3 +224,10 @@ def test_uploads_wait_for_a_full_follower_only_while_that_can_help(leader, monke
     assert not leader.handlers.reject_chunk(responder)
     leader.full_peers.add(2)
     assert bool(leader.handlers.reject_chunk(responder)) == (end == "space is freed")
+
+
+def test_only_an_operator_can_have_a_node_read_the_store(leader, monkeypatch):
+    monkeypatch.setattr(tier, "deny_request", lambda session, call: "denied")
+    leader.handlers.check_blob_store(pb.CheckBlobStore(), responder := Mock(session=Mock(allowed=())))
+    responder.reject.assert_called_once_with("denied")
+    assert not leader.store.read.called

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import rocksdict
 from raftstorage.node.engine.blob_data.blobs import MAX_EXPIRED_PER_COMMAND
-from raftstorage.node.engine.schema import blob_key, read_record_header
+from raftstorage.node.engine.schema import UPLOAD_OVERHEAD_BYTES, blob_key, read_record_header
 from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.engine.store.kv import Change, DeleteRange
 from raftstorage.node.engine.types import EngineError
@@ -136,15 +136,15 @@ def test_blob_is_removed_with_its_last_record(engine: StoreEngine) -> None:
     assert feed(engine, *commit(50, with_blob(2, same_as=10)))[0].missing_blob_oid == p64(2)
     stubs = {key: read_record_header(key, sealed) for key, sealed in engine.state.store.scan("records", p64(1))}
 
-    def forget(*tids: int) -> None:
+    def forget(*tids: int) -> int:
         changes: list[Change] = []
-        for tid in tids:
-            engine.blobs.release(stubs[p64(1) + p64(tid)], changes)
+        freed = sum(engine.blobs.release(stubs[p64(1) + p64(tid)], changes) for tid in tids)
         engine.state.store.write(changes)
+        return freed
 
-    forget(10, 20, 30)
+    assert forget(10, 20, 30) == 0
     assert engine.blobs.load_blob(p64(1), p64(40), 0, 9)[0] == DATA[:9]
-    forget(40)
+    assert forget(40) == len(DATA)
     assert not blob_keys(engine)
 
 
@@ -297,3 +297,27 @@ def test_range_deletion_works_in_every_store(tmp_path: Path) -> None:
         assert [key for key, _ in store.scan("blobs", b"")] == [key for key, _ in store.scan("data", b"")] == keys
         assert store.get("uploads", b"\1\0") is None and store.get("uploads", b"\1\1") == b"again"
         store.close()
+
+
+def test_the_size_of_unclaimed_uploads_is_the_same_after_a_restart() -> None:
+    engine = MemoryEngine()
+    feed(engine, *upload(b"abc"), *upload(b"defg", OTHER), chunk(4, b"h", OTHER))
+    *fragments, _end = commit(10, with_blob(1, b"abc"), change(2))
+    for commands, sizes in (([], [3, 5]), (fragments, [5]), ([b""] * 5, [3, 5]), ([expire(6)], [])):
+        feed(engine, *commands)
+        for _ in range(2):
+            assert engine.blobs.upload_bytes == sum(sizes) + len(sizes) * UPLOAD_OVERHEAD_BYTES
+            engine.blobs.reload()
+    assert engine.state.shared.wasted_bytes >= 8
+
+
+def test_removing_an_orphaned_fragment_does_not_release_a_later_claim() -> None:
+    engine, changes = MemoryEngine(), []
+    feed(engine, *upload(b"abc"), *commit(10, with_blob(1, b"abc"), change(2))[:-1])
+    ((key, sealed),) = engine.state.store.scan("records", p64(1))
+    header = read_record_header(key, sealed)
+    for earlier in ({"first_fragment": 1}, {"blob": header.blob._replace(number=9)}):
+        engine.blobs.release_claim(header._replace(**earlier), changes)
+    assert not changes
+    engine.blobs.release_claim(header, changes)
+    assert changes
