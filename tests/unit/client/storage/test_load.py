@@ -29,7 +29,9 @@ MISSING, PACKED, INTERNAL = (
 
 @pytest.fixture
 def loader(monkeypatch):
-    ahead = Mock(expected=set(), scan_buffers=[], is_locked=bool, load_buffered=Mock(return_value=None))
+    ahead = Mock(
+        expected=set(), scan_buffers=[], is_locked=Mock(return_value=False), load_buffered=Mock(return_value=None)
+    )
     monkeypatch.setattr(load, "ReadAhead", Mock(return_value=ahead))
     for name in ("veto_zodb_commit", "WarmStart", "SnapshotReader"):
         monkeypatch.setattr(load, name, Mock())
@@ -65,6 +67,8 @@ def test_a_load_uses_the_nearest_source(loader, source, is_expected):
     assert ahead.wait_if_in_flight.called is (is_expected and source in ("in flight", "remote"))
     assert ahead.on_fetched.called is loader.cluster.load.called is (found == "remote")
     assert not ahead.refresh_outdated.called
+    is_plain_hit = source == "node" or (source == "cache" and not is_expected)
+    assert ahead.is_locked.called is not is_plain_hit, "a finalizer can load while it interrupts the read-ahead"
 
 
 @pytest.mark.parametrize("obstacle", ["", "disabled", "local node"])
