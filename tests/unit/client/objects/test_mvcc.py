@@ -146,7 +146,7 @@ def test_records_that_were_read_ahead_are_used_once_and_only_in_their_snapshot(m
     storage.prefetch.assert_called_with([TWO], snapshot.before)
     if then == "advance":
         snapshot.advance(False)
-    loaded = then == "invalidation"  # the mock storage returns whether it was told of the invalidation
+    loaded = then == "invalidation"  # the mock storage returns whether it knows of the invalidation
     assert [snapshot.load(ONE)[0] for _ in range(2)] == [b"ahead" if then == "nothing" else loaded, loaded]
     storage.loadBefore = snapshot._load = Mock(side_effect=POSKeyError(Z64))
     snapshot.check_valid()
