@@ -121,3 +121,27 @@ def test_a_forked_child_releases_its_parents_directory_and_opens_none(tmp_path, 
     assert mock_node.close_directory.call_count == is_open != embedded.can_own_directory(tmp_path)
     with pytest.raises(embedded.CannotOpen, match="its parent had" if is_open else "no database"):
         asyncio.run(acquire_node(tmp_path / "missing", Mock(), {}, create=False))
+
+
+def test_a_failure_in_the_log_writers_thread_halts_the_node_on_its_loop(tmp_path):
+    node, error = EmbeddedNode(tmp_path, on_failure := Mock(), DEFAULT_LIMITS), OSError("mock failure")
+    node._loop = mock_loop = Mock()
+    with pytest.raises(SystemExit):
+        node._fatal(error)
+    assert not on_failure.called
+    callback, argument = mock_loop.call_soon_threadsafe.call_args.args
+    callback(argument)
+    on_failure.assert_called_once_with(error)
+
+
+def test_a_cancelled_start_releases_the_directory(path, monkeypatch):
+    monkeypatch.setattr(EmbeddedNode, "_assemble", Mock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(EmbeddedNode(path, Mock(), DEFAULT_LIMITS).start(create=False))
+    assert not locked(str(path))
+
+
+def test_a_daemon_that_cannot_start_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr(embedded, "spawn_daemon", Mock(return_value="mock reason"))
+    with pytest.raises(embedded.CannotOpen, match="mock reason"):
+        asyncio.run(embedded.start_daemon(tmp_path, {}, create=True))

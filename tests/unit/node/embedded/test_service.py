@@ -11,6 +11,7 @@ from raftstorage.node.embedded import log_writer
 from raftstorage.node.embedded.node import DEFAULT_LIMITS, EmbeddedNode
 from raftstorage.node.embedded.service import IDLE_AFTER_SECONDS, IdleDetector, LocalSession
 from raftstorage.node.engine.types import EngineError
+from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
@@ -104,6 +105,11 @@ def test_the_fast_path_leaves_every_special_case_to_the_regular_path(serve):
                 assert not is_fast(vote={"transaction_id": name(1), "transaction": special}), (record, fields)
             assert not is_fast(vote={"transaction_id": name(1), "transaction": body(1), "parts": 1})
             assert not is_fast(0, vote=vote(1))
+            with (
+                imitate(service._engine.state, "restore_tid", b"\xff" * 8),
+                imitate(service._coordinator, "try_lock", bool),
+            ):
+                assert not is_fast(vote=vote(1)), "the session began before an in-place restore"
 
             with imitate(service, "_max_fast_path_bytes", len(body(1))):
                 assert is_fast(vote=vote(1)) and events[-1].HasField("vote")
@@ -176,6 +182,20 @@ def test_the_format_is_durable_before_the_log_names_a_file(serve):
                 for _ in range(2):
                     await service._put_file(pb.BlobFileCommand(), mock.Mock())
             assert [call[0] for call in steps.mock_calls] == ["flush", "add_file", "add_file"]
+            with imitate(service._writes.uploads, "add_file", mock.Mock(side_effect=NotLeader("mock"))):
+                await service._put_file(pb.BlobFileCommand(), reply := mock.Mock())
+            reply.assert_called_once_with(None)
+
+    asyncio.run(work())
+
+
+def test_a_cancelled_handshake_leaves_no_session(serve):
+    async def work():
+        async with serve() as (service, session, _):
+            cancelled = mock.Mock(side_effect=asyncio.CancelledError)
+            with imitate(service, "_handshake", cancelled), pytest.raises(asyncio.CancelledError):
+                await service.join(pb.Hello(), mock.Mock())
+            assert list(service._sessions) == [session]
 
     asyncio.run(work())
 
