@@ -14,11 +14,11 @@ from raftstorage.client.backup.store_clock import list_store_periods, measure_st
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing
 from raftstorage.ops.backups.single import describe_restored, list_points, open_archive
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.periods import UNKNOWN_ERROR, WrongPeriod
+from raftstorage.proto.periods import UNKNOWN_ERROR, WrongPeriod, refuse_doubt
 from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid
 
 from tests.unit.ops.backups.mocks import NOW, MockClock, attempt
-from tests.unit.ops.backups.segments import make_archive, store_blob, update_manifest, write_items
+from tests.unit.ops.backups.segments import make_archive, store_blob, tid, update_manifest, write_items
 
 
 def at(seconds):
@@ -260,3 +260,15 @@ def test_segments_that_another_run_has_replaced_are_not_replaced_again(tmp_path)
     assert archive.replace_segments(old, [first], [new]) == replace(old, parts=[new, second])
     assert archive.replace_segments(old, [first], [], 6.0) == replace(old, parts=[second], pruned=6.0)
     assert archive.replace_segments(old, [first, new], []) is None
+
+
+def test_only_a_tid_selects_a_state_with_certainty_while_a_clock_was_wrong(tmp_path):
+    archive = make_timed_archive(tmp_path, ([15, 30, 45], 45, 0), wrong_periods=(WrongPeriod(at(15), at(45)),))
+    assert archive.resolve_point(at(30), refuse_doubt) == at(30)
+    assert attempt(archive.resolve_point, datetime.fromtimestamp(NOW + 30, UTC), refuse_doubt) is NoSuchMoment
+
+
+def test_the_next_transaction_comes_from_the_segment_with_the_most_history(tmp_path):
+    archive = make_archive(tmp_path, 3)
+    update_manifest(archive, parts=[write_items(archive, 0, 3, [3], restorable_from=3), *archive.manifest.parts])
+    assert archive.next_transaction(Z64, tid(3)) == tid(1)

@@ -1,5 +1,6 @@
 """What a cut records about its predecessor, and which times a set's cuts offer. The sets have no database."""
 
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -176,3 +177,32 @@ def test_a_prune_keeps_the_cut_and_counts_back_from_it(monkeypatch, last, split_
     for is_confirmed, time in (False, now), (True, NOW):
         backups.preview(cut, entry, "rule", keep_from, is_confirmed=is_confirmed)
         mocks.preview.assert_called_with(SHOP, "rule", time, keep_from=tid(1), is_confirmed=is_confirmed)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_successor"),
+    [
+        ({}, {"name": "renamed"}, True),
+        ({}, {"origin": "second"}, False),
+        ({"origin": ""}, {"origin": "second"}, True),
+        ({"origin": ""}, {"origin": "", "name": "blog"}, False),
+    ],
+)
+def test_a_backup_is_replaced_by_one_of_the_same_origin_or_else_of_the_same_name(old, new, is_successor):
+    old, new, other = make_entry(**old), make_entry(id="new", **new), make_entry(id="", name="1", origin="")
+    histories = Histories([Cut(NOW + 9, [other, new]), Cut(NOW, [other, old]), Cut(NOW - 9, [other])])
+    assert histories.find_successors(old) == [new] * is_successor and histories.find_successors(other) == []
+    assert histories.list_ids("shop")[0] == SHOP
+
+
+def test_the_common_times_of_a_set_are_merged_and_intersected(rng):
+    def list_numbers(ranges):
+        return [number for low, high in ranges for number in range(low[-1], high[-1] + 1)]
+
+    for _ in range(100):
+        first, second = (
+            [tuple(map(tid, sorted(rng.choices(range(12), k=2)))) for _ in range(4)] for _ in range(2)
+        )
+        merged = backup_set._merge(backup_set._intersect(first, second))
+        assert list_numbers(merged) == sorted(set(list_numbers(first)) & set(list_numbers(second)))
+        assert all(next_tid(high) < low for (_, high), (low, _) in pairwise(merged))

@@ -7,6 +7,7 @@ import pytest
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import PackEvent, Revision
 from raftstorage.client.backup.stores import BackupError, Missing
+from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
 from raftstorage.ops.backups import in_place, in_place_plan
@@ -14,6 +15,7 @@ from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Ancestry
+from raftstorage.proto.tids import Z64
 
 from tests.unit.ops.backups.mocks import MockClock, attempt, mock_names
 from tests.unit.ops.backups.segments import make_archive, tid, update_manifest, write_items
@@ -92,6 +94,7 @@ def test_writers_are_held_once_the_backlog_is_small_and_until_they_have_drained(
 def test_a_missing_role_is_reported_before_the_work(world, reason, expected):
     world.target.call_leader.side_effect = refuse(reason)
     assert attempt(in_place.require_operator, world.target) is expected
+    world.target.call_leader.assert_called_once_with(Call("hold_writers", pb.HoldWriters(release=True)))
 
 
 #: For each object: its record in the transactions 1 and 2, and its record and serial in the database.
@@ -182,3 +185,29 @@ def test_a_pack_or_a_rollback_invalidates_a_plan(plan, change, expected):
 def test_a_lost_segment_ends_the_plan(plan):
     plan.source.archive.store.remove(plan.source.archive.manifest.parts[0].name)
     assert attempt(plan.compare) is Missing
+
+
+@pytest.mark.parametrize("new_tid", [2, 1, None])
+def test_a_plan_continues_in_a_replacement_only_if_that_has_the_same_revision(plan, new_tid):
+    archive, oid = Archive(plan.source.archive.store), OIDS["changed"]
+    (old,) = archive.manifest.parts
+    items = [1, Revision(tid(2), b"moves the offsets"), *([2] if new_tid == 2 else [])]
+    update_manifest(archive, parts=[write_items(archive, 0, 3, items + [Revision(oid, b"bb")] * bool(new_tid))])
+    candidate = in_place_plan._candidate(archive.segment(old).find(oid, tid(3)))
+    archive.store.remove(old.name)
+    plan.source.archive.cache.retain(())
+    assert attempt(plan._add_records, [candidate]) is (None if new_tid == 2 else BackupError)
+    assert list_written(plan) == ({oid: b"bb"} if new_tid == 2 else {})
+
+
+@pytest.mark.parametrize(
+    ("is_referenced", "is_marked", "expected"), [(True, False, b"mark"), (True, True, b"a"), (False, False, b"a")]
+)
+def test_the_restored_root_keeps_the_keep_garbage_mark(plan, monkeypatch, is_referenced, is_marked, expected):
+    archive = plan.source.archive
+    update_manifest(archive, parts=[write_items(archive, 0, 2, [1, Revision(Z64, b"a"), Revision(tid(2), b"b")])])
+    update_manifest(archive, keeps_garbage=is_referenced)
+    marks = mock_names(monkeypatch, gc_marker, "is_marked_root add_mark")
+    marks.is_marked_root.return_value, marks.add_mark.return_value = is_marked, b"mark"
+    RestorePlan(plan.source, plan.target).compare()
+    assert list_written(plan) == {Z64: expected, tid(2): b"b"}

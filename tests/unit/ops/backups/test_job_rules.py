@@ -289,3 +289,12 @@ def test_only_a_new_recurring_backup_waits_for_a_refused_restore(world, tmp_path
         for refusal, archive, every in cases
     ]
     assert outcomes == [None, None, None, BackupError]
+
+
+def test_a_backup_is_missing_only_if_it_has_no_manifest(world):
+    for _, file in list(world.archive.list_manifests()):
+        world.job.report_if_missing()
+        assert not world.mocks.report_missing.called
+        world.archive.store.remove(file.name)
+    world.job.report_if_missing()
+    world.mocks.report_missing.assert_called_once_with(world.cluster, "name")

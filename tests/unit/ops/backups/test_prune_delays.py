@@ -100,3 +100,23 @@ def test_the_periods_end_at_midnight_and_not_before_1970():
 
     assert list_ends(weeks=2, months=3) == ["1971-02-08", "1971-02-01", "1971-02-01", "1971-01-01", "1970-12-01"]
     assert list_ends(months=99)[-1] == "1970-01-01" and list_ends(years=99) == ["1971-01-01", "1970-01-01"]
+
+
+@pytest.mark.parametrize(
+    ("end", "early", "is_kept"), [(2, 7 * DAY, True), (2, 7 * DAY - 1, False), (4, 7 * DAY, False)]
+)
+def test_a_week_that_was_due_before_a_long_step_of_the_clock_stays(end, early, is_kept):
+    """NOW is a Thursday evening, so its week began between three and four days before."""
+    period = WrongPeriod(days_ago(14), days_ago(end), early, 5)
+    this_week, earlier_week = (
+        timestamp_tid(datetime(*day, tzinfo=UTC).timestamp()) for day in ((2008, 1, 7), (2007, 12, 24))
+    )
+    ends = set(prune._list_period_ends(Retention(weeks=1), NOW, (period,)))
+    assert ends == ({this_week, earlier_week} if is_kept else {this_week})
+
+
+def test_a_first_prune_has_been_due_since_a_day_after_the_first_segment(archive):
+    first = write_items(archive, 0, int.from_bytes(days_ago(3)), [])
+    update_manifest(archive, parts=[first, *archive.manifest.parts])
+    prune.record_failed_prune(archive)
+    assert archive.manifest.delay_seconds == 2 * DAY

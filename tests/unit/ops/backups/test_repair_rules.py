@@ -171,3 +171,18 @@ def test_a_backup_of_an_older_release_has_the_keep_garbage_mark_if_in_doubt(worl
     assert has_backup_mark(Archive(world.archive.store)) is True
     world.archive.store.read = Mock(side_effect=Unavailable)
     assert attempt(has_backup_mark, Archive(world.archive.store)) is Unavailable
+
+
+def test_a_lost_segment_is_rewritten_although_a_shortcut_has_the_latest_state(world):
+    shortcut = replace(world.write(0, 6), restorable_from=tid(6))
+    update_manifest(world.archive, parts=[*world.archive.manifest.parts, shortcut])
+    damage(world, "2")
+    assert check_files(world) == ""
+    assert Archive(world.archive.store).manifest.ranges() == [(tid(1), tid(6))]
+
+
+def test_a_corrupt_segment_with_a_lost_blob_is_rewritten_although_its_size_is_right(world):
+    damage(world, "2", "change")
+    damage(world, "e")
+    check_files(world, reads_after=MAX_TID)
+    assert world.names["2"] not in {part.name for part in Archive(world.archive.store).manifest.parts}

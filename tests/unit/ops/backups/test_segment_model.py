@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from itertools import pairwise
 
 import pytest
+from raftstorage.client.backup import external_sort
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import PackEvent, Revision
 from raftstorage.client.backup.stores import DirectoryStore, Missing
@@ -40,6 +41,7 @@ def list_days(spans, days):
 def test_a_prune_keeps_exactly_the_states_of_its_rule(tmp_path, rng, monkeypatch, min_segment_bytes, keep):
     """There is one transaction a day, and a pack may collect objects just before it."""
     monkeypatch.setattr(compaction, "MIN_SEGMENT_BYTES", min_segment_bytes)
+    monkeypatch.setattr(external_sort, "SORT_RUN_ENTRIES", 3)
     archive, items = Archive(DirectoryStore(tmp_path)), []
     live, stored, states, kept = {}, {}, [], []  # `stored` includes the collected objects
     for day in range(28):
@@ -72,6 +74,9 @@ def test_a_prune_keeps_exactly_the_states_of_its_rule(tmp_path, rng, monkeypatch
             state, (needed, allowed) = read_state(archive, archive.resolve_point(day_tid(each))), states[each]
             assert needed.items() <= state.items() <= (needed if each <= day - keep.days else allowed).items()
         assert prune.preview(archive, keep).max_written_bytes == 0
+        manifest = archive.manifest
+        prune.prune(archive, keep)
+        assert archive.manifest == manifest
 
 
 def list_ranges(archive):

@@ -206,8 +206,12 @@ def test_a_refused_deletion_is_reported_by_another_run(world):
     assert not run(world).warnings and world.jobs["shop"].run.call_count == 2
 
 
-def test_renames_and_drops_are_recorded_at_once(world):
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_renames_and_drops_are_recorded_at_once(world, is_restarted):
     run(world)
+    if is_restarted:
+        world.job.close()
+        world.job = world.job.enter_context(set_job.BackupSetJob(world.backups, "host", 1, stays_connected=True))
     del world.statuses[1]
     world.statuses[1].MergeFrom(DatabaseStatus(name="shop", renames=1, named_at=5))
     result, record = run(world), NameRecord(BLOG, 1, 5)

@@ -235,3 +235,11 @@ def test_only_a_blob_that_the_database_lacks_counts_as_gone(world, reason, expec
     world.mocks.download.side_effect = RequestRefused(pb.Failure(reason=reason))
     assert attempt(writer.recopy_blob, world.archive, world.cluster, Z64, tid(1), b"digest") is expected
     assert world.archive.store.names() == []
+
+
+def test_a_large_segment_is_rebuilt_in_adjacent_pieces(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "MAX_SEGMENT_BYTES", 0)
+    archive = make_archive(tmp_path, 3)
+    world.read.side_effect = [iter([make_page()]), map(make_page, (1, 2, 3))]
+    found = writer.rebuild_segment(archive, world.cluster, archive.manifest.parts[0])
+    assert [(each.after[-1], each.last[-1]) for each in found] == [(0, 1), (1, 2), (2, 3)]
