@@ -74,6 +74,7 @@ def test_the_target_must_have_every_record_that_no_pack_has_made_obsolete(
     outcome = attempt(cluster_restore.restore_database, RestorePoint("1", archive, tid(3)), Mock(), MagicMock())
     assert outcome == (tid(3) if is_complete else BackupError)
     assert mocks.begin_filling.called == mocks.restore_transactions.called == (is_complete or not is_resumed)
+    assert all(each.args[-1] == tid(3 * is_resumed) for each in mocks.restore_transactions.mock_calls)
     mocks.TransactionReader().pages.assert_called_once_with(tid(1), tid(3), only_oids=not packed)
 
 

@@ -150,3 +150,12 @@ def test_a_job_can_be_stopped_while_the_store_hangs(error):
         list(window.map(lambda _: ended.append(release.wait(TIMEOUT_SECONDS)), range(4)))
     assert not ended
     release.set()
+
+
+def test_a_result_that_the_end_of_the_block_has_waited_for_can_still_be_taken():
+    is_leaving, may_return = False, threading.Event()
+    with RequestWindow(on_wait=lambda: is_leaving and may_return.set()) as requests:
+        results = requests.map(lambda is_slow: is_slow and may_return.wait(), [False, True])
+        assert next(results) == (False, False)
+        is_leaving = True
+    assert list(results) == [(True, True)]
