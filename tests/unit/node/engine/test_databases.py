@@ -95,7 +95,9 @@ def test_a_busy_neighbour_does_not_expire_transaction_ids(databases: Databases, 
 def test_only_a_new_leader_aborts_the_fragment_sequences_of_other_databases(databases: Databases) -> None:
     first, last = commit(10, change(1), change(2))
     apply(databases, first, *to(1, [first]), *to(2, [first]))
-    assert [each.tid for each in apply(databases, *to(1, [last]), last)] == [p64(10)] * 2
+    assert apply(databases, last)[0].tid == p64(10)
+    enable_databases(databases)  # applies a MEMBERSHIP entry
+    assert apply(databases, *to(1, [last]))[0].tid == p64(10)
     apply(databases, b"")
     assert databases.engines[2].fragments.has_orphans
     assert not apply(databases, *to(2, [b""]))[0].rejection

@@ -19,7 +19,7 @@ from raftstorage.node.wal.segment import Segment
 
 from tests.simulation.disk import LOG, SECTOR, SimFiles
 from tests.support.fuzzing import explore
-from tests.unit.node.wal.log_directory import filled, reopened
+from tests.unit.node.wal.log_directory import filled, opened, reopened
 from tests.unit.node.wal.log_model import SEGMENT, State, batches, observed, outcomes, writes_of
 
 
@@ -256,3 +256,16 @@ def test_damage_after_the_last_mark_of_an_earlier_segment_is_no_torn_write(tmp_p
     with pytest.raises(WalCorrupt, match="has a successor") as refused:
         reopened(tmp_path)
     assert refused.value.file == path and path.read_bytes() == data
+
+
+def test_damage_to_an_entry_that_a_restart_has_recovered_is_no_torn_write(tmp_path: Path) -> None:
+    filled(tmp_path, 1)._release()  # like a crash, this writes no final mark
+    wal = opened(tmp_path)
+    path, _, offset = wal.locate_entry(1)
+    wal._release()
+    data = bytearray(path.read_bytes())
+    data[offset] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(WalCorrupt):
+        reopened(tmp_path)
+    assert path.read_bytes() == data

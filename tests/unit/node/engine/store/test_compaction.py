@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -212,8 +213,13 @@ def test_space_needed_for_a_compaction() -> None:
 
 
 @pytest.mark.parametrize("disk", [GIB, 4 * GIB, 20 * GIB, 100 * GIB, 10_000 * GIB])
-def test_a_compaction_fits_into_the_reserve(disk: int) -> None:
+def test_a_compaction_fits_into_the_reserve(disk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert 8 * table_bytes(disk) <= default_reserve(disk)
+    monkeypatch.setattr(rocksdb, "table_bytes", lambda disk_bytes: table_bytes(disk))
+    rocksdb.RocksStore(tmp_path / "db").close()
+    options_in_effect = max((tmp_path / "db").glob("OPTIONS-*")).read_text()
+    limits = re.findall(r"\bmax_compaction_bytes=(\d+)", options_in_effect)
+    assert max(map(int, limits)) <= 8 * table_bytes(disk)
 
 
 # ---- failed steps ----------------------------------------------------------------------------------------------
