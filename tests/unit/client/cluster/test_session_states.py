@@ -383,6 +383,28 @@ def test_a_relay_is_left_only_while_nothing_is_in_flight_or_locked(relayed, busy
     assert len(net.searches) == 2, "the session that the search opened is used"
 
 
+@pytest.mark.parametrize("event", ["close", "reset", "another search"])
+def test_a_direct_session_that_is_never_used_is_closed(relayed, event):
+    net = relayed
+    net.send(Call("vote", pb.Vote(transaction_id=b"id")))
+    net.answers[NODE] = [welcome()]
+    net.run(RETURN_AFTER_SECONDS)
+    net.respond(pb.Event())
+    net.check(TICK)
+    _, unused = net.list_open()
+    assert unused.path == NODE and net.replica.relay
+    if event == "close":
+        net.loop.run_until_complete(net.connection.close())
+    elif event == "reset":
+        net.connection.reset()
+    else:
+        net.run(RETURN_AFTER_SECONDS)
+        net.respond(pb.Event())
+        net.check(TICK)
+    net.run()
+    assert unused.is_closed
+
+
 def test_a_reset_keeps_the_relay_and_a_lost_relay_is_replaced_immediately(relayed):
     relayed.connection.reset()
     relayed.run()

@@ -132,6 +132,16 @@ def test_a_transaction_synchronizes_and_reserves_only_when_it_begins(monkeypatch
     assert snapshot.commit_one_phase(Mock(), []) is (storage.commit_one_phase() if features else None)
 
 
+@pytest.mark.parametrize("method", ["finish", "commit_one_phase"])
+def test_a_snapshot_includes_its_own_commit_even_if_the_storage_reports_an_earlier_tid(monkeypatch, method):
+    manager, storage = make_mock_manager(monkeypatch, "has_cluster")
+    storage.tpc_finish = storage.commit_one_phase = lambda transaction, callback: callback(TWO)
+    writer, reader = manager.new_snapshot(), manager.new_snapshot()
+    getattr(writer, method)(Mock(), [ONE])
+    assert (writer.advance(False), reader.advance(False)) == ((), [ONE])
+    assert storage.lastTransaction() < TWO < writer.before == reader.before
+
+
 @pytest.mark.parametrize("then", ["nothing", "advance", "invalidation", "overflow"])
 def test_records_that_were_read_ahead_are_used_once_and_only_in_their_snapshot(monkeypatch, then):
     monkeypatch.setattr(mvcc, "MAX_READ_AHEAD_RECORDS", 0 if then == "overflow" else 1)
