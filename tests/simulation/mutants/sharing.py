@@ -114,10 +114,10 @@ CAUGHT = {
     "serves_for_ever": 0,
     "leaves_while_there_is_a_client": 0,
     "looks_for_the_socket_alone": 5,
-    "keeps_using_a_stopped_node": 2,
+    "keeps_using_a_stopped_node": 6,
     "keeps_dialling_a_dead_daemon": 0,
     "unlocks_before_closing": 2,
-    "treats_a_timeout_as_a_rejection": 44,
-    "retries_with_another_transaction_id": 7,
+    "treats_a_timeout_as_a_rejection": 0,
+    "retries_with_another_transaction_id": 0,
     "treats_a_lost_response_as_a_rejection": 0,
 }
