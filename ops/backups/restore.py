@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
@@ -180,9 +181,18 @@ def build_directory(directory: Path) -> Iterator[Path]:
             lock.release()
 
 
+def _walk(path: Path) -> Iterator[Path]:
+    """Yield everything in `path`, and then `path`. Unlike `rglob`, this keeps no listing in memory."""
+    if path.is_dir() and not path.is_symlink():
+        with os.scandir(path) as entries:
+            for entry in entries:
+                yield from _walk(Path(entry))
+    yield path
+
+
 def _sync_tree(directory: Path) -> None:
     """Sync everything in `directory`, including the files that a node does not sync because it can do without."""
-    for path in (*directory.rglob("*"), directory):
+    for path in _walk(directory):
         if path.is_dir():
             sync_directory(path)
         elif path.is_file():
@@ -194,7 +204,7 @@ def _fill_directory(built: Path, directory: Path) -> None:
     _require_empty(directory)  # a node may have started there during the restore
     if os.geteuid() == 0:
         owner = directory.stat()
-        for path in built.rglob("*"):
+        for path in _walk(built):
             with suppress(PermissionError):  # some network file systems have no owners
                 os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
     # Move the held lock file first, to keep nodes out. Move the identity file last: a node refuses data without an
@@ -257,25 +267,29 @@ def _list_moved_entries(work: Path) -> list[Path]:
     if "node.json" in present:
         return []
     entries = [present[name] for name in fingerprints if name in present]
-    return [
-        each
-        for each in entries
-        # The restore creates an empty lock file before it moves its own lock file there.
-        if (each.name == "lock" and not each.lstat().st_size) or _fingerprint(each) == fingerprints[each.name]
-    ]
+    try:
+        return [
+            each
+            for each in entries
+            # The restore creates an empty lock file before it moves its own lock file there.
+            if (each.name == "lock" and not each.lstat().st_size) or _fingerprint(each) == fingerprints[each.name]
+        ]
+    except OSError:  # an entry that cannot be read may be the user's
+        return []
 
 
-def _fingerprint(entry: Path) -> dict[str, list[int]]:
-    """Describe `entry` and everything in it. The result survives a move, but not a change of the contents.
+def _fingerprint(entry: Path) -> int:
+    """Return a digest of `entry` and everything in it, which survives a move, but not a change of the contents.
 
     An inode number alone proves nothing: a user can write into the entry, and a new entry can reuse the number.
     """
-    fingerprint = {}
-    for path in (entry, *entry.rglob("*")):
+    total = 0  # a sum does not depend on the order of a listing
+    for path in _walk(entry):
         found = path.lstat()
-        contents = [] if path.is_dir() else [found.st_size, found.st_mtime_ns]
-        fingerprint[str(path.relative_to(entry))] = [found.st_ino, *contents]
-    return fingerprint
+        contents = "" if path.is_dir() else f"{found.st_size} {found.st_mtime_ns}"
+        description = os.fsencode(f"{path.relative_to(entry)}\0{found.st_ino} {contents}")
+        total += int.from_bytes(hashlib.sha256(description).digest())
+    return total
 
 
 def _undo_moves(work: Path) -> None:

@@ -64,9 +64,10 @@ def sync_directory(directory: Path) -> None:
 
 
 def sync_file(path: Path) -> None:
-    """Make the contents of the file `path` durable, but not its name. Raises OSError on failure."""
+    """Make a file's contents and modification time durable, but not its name. Raises OSError on failure."""
     with path.open("rb") as file:
-        sync(file.fileno())
+        if _F_FULLFSYNC is None or not _try_full_fsync(file.fileno(), _F_FULLFSYNC):
+            os.fsync(file.fileno())
 
 
 def _sync_directory_if_possible(directory: Path) -> None:

@@ -176,6 +176,27 @@ def test_restore_that_was_killed_while_moving_can_be_repeated(target, moves):
     assert {path.read_text() for path in target.rglob("*") if path.is_file()} == {"repeated"}
 
 
+def test_a_restore_can_be_repeated_although_a_power_cut_loses_the_times_that_were_not_synced(target, monkeypatch):
+    synced = set()  # by mocks; `fdatasync` does not make a modification time durable
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    monkeypatch.setattr("raftstorage.proto.util.files._F_FULLFSYNC", None)
+    kill_restore(target, len(ENTRIES) - 1)
+    for path in target.rglob("*"):
+        if path.stat().st_ino not in synced:
+            os.utime(path, (0, 0))
+    build_mock_node(target, "repeated")
+    assert (target / "db/data").read_text() == "repeated"
+
+
+def test_the_record_of_the_moves_does_not_grow_with_the_number_of_files(target):
+    with mock.patch.object(shutil, "rmtree"), build_directory(target) as node:
+        for name in ("log/data", "node.json", *(f"db/{number}" for number in range(50))):
+            (node / name).parent.mkdir(parents=True, exist_ok=True)
+            (node / name).touch()
+    (record,) = target.glob(f"{WORK_PREFIX}*/*.json")
+    assert record.stat().st_size < 128 * len(ENTRIES)
+
+
 def test_command_repeats_a_restore_that_was_killed_while_moving(backup, target):
     kill_restore(target, len(ENTRIES) - 1)
     with pytest.raises(StorageError, match=r"no node\.json"):
