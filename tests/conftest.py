@@ -17,6 +17,7 @@ import signal
 import socket
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -206,6 +207,19 @@ def _restore_signal_handlers() -> Iterator[None]:
     for number, handler in before.items():
         if signal.getsignal(number) is not handler:
             signal.signal(number, handler)
+
+
+@pytest.fixture
+def ignore_earlier_threads(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Keep the messages of threads that earlier tests have left out of `caplog`, for tests that count messages."""
+    earlier = set(threading.enumerate()) - {threading.current_thread()}
+
+    def is_own(record: logging.LogRecord) -> bool:
+        return threading.current_thread() not in earlier
+
+    caplog.handler.addFilter(is_own)
+    yield
+    caplog.handler.removeFilter(is_own)
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ class Slotted:
 
 
 class Folder:
-    """A container that has the methods of a mapping, but is no `Mapping`."""
+    """A container that has the methods of a mapping, but is not a `Mapping`."""
 
     def keys(self): ...
 

@@ -225,7 +225,7 @@ def test_any_pending_work_prevents_idle_mode(serve):
 @pytest.mark.parametrize("obstacle", [None, "too early", "busy", "concurrent use"])
 def test_idle_mode_begins_after_a_pause_and_ends_with_the_next_use(obstacle):
     mock_loop, on_wake = mock.Mock(time=lambda: now), mock.Mock()
-    with mock.patch.object(asyncio, "get_running_loop", return_value=mock_loop):
+    with mock.patch("raftstorage.node.embedded.service.asyncio", get_running_loop=lambda: mock_loop):
         detector = IdleDetector(on_wake)
     now = 100.0
     assert not detector.try_enter_idle(lambda: False)

@@ -10,7 +10,7 @@ import pytest
 from raftstorage.node.service.handshake import check_second_name
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.service.harness import oid, run, world
+from tests.unit.node.service.harness import oid, run, stopped_clock, world
 from tests.unit.node.service.messages import commit, hello, vote
 
 
@@ -62,11 +62,12 @@ async def test_a_dropped_database_releases_everything_and_commits_nothing_more()
         driver.close, driver.held = Mock(), True
         service._packs.close = Mock(wraps=service._packs.close)
         holder, waiter = await hello(env), await hello(env)
-        await holder.ask(vote=vote(7, 1))
-        await waiter.send(commit=commit(1))  # this commit waits for the lock of the vote
-        await waiter.send(load_before=pb.LoadBefore(oid=oid(1), before=oid(10), at_least=oid(9)))
-        while not service._reads.parked.items:  # noqa: ASYNC110
-            await asyncio.sleep(0)
+        with stopped_clock():
+            await holder.ask(vote=vote(7, 1))
+            await waiter.send(commit=commit(1))  # this commit waits for the lock of the vote
+            await waiter.send(load_before=pb.LoadBefore(oid=oid(1), before=oid(10), at_least=oid(9)))
+            while not service._reads.parked.items:  # noqa: ASYNC110
+                await asyncio.sleep(0)
         service._writes.uploads.add_chunk(None, pb.BlobChunk(upload_id=bytes(16), data=b"x"), upload := Mock())
         last_index = driver.last_index
         assert service._coordinator.waiting_count == 1

@@ -20,6 +20,8 @@ from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid
 from tests.unit.ops.backups.mocks import NOW, MockClock, attempt
 from tests.unit.ops.backups.segments import make_archive, store_blob, tid, update_manifest, write_items
 
+pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
+
 
 def at(seconds):
     return timestamp_tid(NOW + seconds)

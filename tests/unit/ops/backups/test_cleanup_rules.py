@@ -22,6 +22,8 @@ from tests.unit.ops.backups.segments import (
     write_items,
 )
 
+pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
+
 SINCE = NOW - GRACE_SECONDS
 
 

@@ -25,6 +25,8 @@ from raftstorage.proto.tids import MAX_TID, Z64
 from tests.unit.ops.backups.mocks import DAY, HOUR, NOW, MockClock, attempt, mock_names
 from tests.unit.ops.backups.segments import make_archive, tid, update_manifest
 
+pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
+
 STEPS = "check subscribe compact clean_up prune record_failed_prune"
 LAST = tid(4)
 

@@ -14,6 +14,8 @@ from raftstorage.proto.tids import Z64, timestamp_tid
 from tests.unit.ops.backups.mocks import DAY, HOUR, NOW, MockClock
 from tests.unit.ops.backups.segments import make_archive, update_manifest, write_items
 
+pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
+
 
 def days_ago(days):
     return timestamp_tid(NOW - days * DAY)

@@ -33,7 +33,7 @@ def die_at(counted, step):
     """Fail this thread's changes to the file system from a counted call on, and then release its locks."""
     steps, thread, locks = [], threading.current_thread(), []
 
-    def make_mortal(name):
+    def make_failing(name):
         function = getattr(os, name)
 
         def call(*args, **kwargs):
@@ -55,7 +55,7 @@ def die_at(counted, step):
         locks.remove(lock)
 
     with (
-        mock.patch.multiple(os, **{name: make_mortal(name) for name in CHANGES}),
+        mock.patch.multiple(os, **{name: make_failing(name) for name in CHANGES}),
         mock.patch.multiple(FileLock, try_acquire=acquire, release=release),
         suppress(Death),
     ):

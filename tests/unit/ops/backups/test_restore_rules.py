@@ -21,6 +21,8 @@ from raftstorage.proto.tids import Z64
 from tests.unit.ops.backups.mocks import attempt, mock_names
 from tests.unit.ops.backups.segments import make_archive, store_blob, tid, update_manifest, write_items
 
+pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
+
 #: The records of each transaction of the backup, by oid. None is a deletion.
 SAVED = {1: {0: b"a", 1: b"b", 2: b"c"}, 2: {0: b"d", 2: None}, 3: {0: b"e", 3: b"f"}, 4: {0: b"g"}}
 

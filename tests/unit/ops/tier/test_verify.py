@@ -63,6 +63,7 @@ def test_the_defects_of_the_blobs_that_are_still_needed_are_reported(tmp_path, m
     reasons |= {"wrong": "does not match its checksum"} if mode == "read" else {}
     assert {each.blob: each.reason for each in found.defects} == {blobs[name]: reasons[name] for name in reasons}
     assert (found.total_blobs, found.bytes, found.defect_count, reports) == (5, 20, len(reasons), [2, 4, 5])
-    assert store.stat.call_count == {"listing": 3, "empty listing": 5, "read": 0}[mode]
+    # Concurrent calls can miss a mock's `call_count`, but not its list of calls.
+    assert len(store.stat.call_args_list) == {"listing": 3, "empty listing": 5, "read": 0}[mode]
     assert cluster.confirm.called, "a deposed leader would list too few blobs"
     assert verify(cluster, store, max_defects=1).defects == found.defects[:1]
