@@ -244,6 +244,20 @@ def test_the_timeout_counts_from_the_last_progress() -> None:
             world.tell(Signal.TIMEOUT)
 
 
+def test_the_backoff_grows_only_while_there_is_no_progress() -> None:
+    world = UploadDriver()
+    world.begin(2)
+    pauses = []
+    for stored_chunks in (0, 0, 0, 0, 1):
+        world.fill()
+        world.stored(stored_chunks)
+        world.fill()
+        world.fail(pb.STOPPING)
+        pauses.append(world.step.timeout)
+        world.wake()
+    assert pauses[3] > 2 * max(pauses[0], pauses[4])
+
+
 def test_a_permanent_rejection_is_returned() -> None:
     world = UploadDriver()
     world.begin(2)

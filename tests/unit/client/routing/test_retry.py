@@ -175,7 +175,8 @@ def test_a_slow_read_is_hedged_and_the_first_response_wins() -> None:
     assert world.retries == 1
 
 
-def test_a_large_response_is_not_hedged_while_it_arrives() -> None:
+@pytest.mark.parametrize("finally_received", [2 << 20, 0], ids=["stalled", "another message has ended"])
+def test_a_large_response_is_not_hedged_while_it_arrives(finally_received: int) -> None:
     """A slow network would have to carry the response twice."""
     world = FlowDriver()
     call = Call("read_transactions", pb.ReadTransactions(max_bytes=4 << 20))
@@ -184,10 +185,11 @@ def test_a_large_response_is_not_hedged_while_it_arrives() -> None:
     assert world.step.timeout > 2
     replica, received_bytes = world.table.replicas[first.address], [0]
     replica.partial_bytes = lambda: received_bytes[0]
-    for size in (1 << 20, 2 << 20):
+    for size in (1, 1 << 20, 2 << 20):
         received_bytes[0] = size
         assert world.tell(Signal.TIMEOUT) is None
-    second = world.tell(Signal.TIMEOUT)  # no more bytes have arrived
+    received_bytes[0] = finally_received
+    second = world.tell(Signal.TIMEOUT)
     assert second is not None and second.address != first.address
 
 
