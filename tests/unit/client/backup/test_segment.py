@@ -117,3 +117,20 @@ def test_the_cache_evicts_the_least_recently_used_blocks(monkeypatch):
     assert [put("a"), put("b"), put("b"), put("c")] == ["a", "ba", "ba", "ca"]
     cache.retain({"c"})
     assert [put("d"), put("e", 5)] == ["dc", "e"]
+
+
+@pytest.mark.parametrize("target", ["another record", "a header", "the middle of a line", "the end of the frame"])
+def test_an_index_entry_that_misses_its_record_is_corruption(tmp_path, target):
+    items = [TransactionHeader(TIDS[1], " ", b"", b"", b""), Revision(OIDS[1], b"a"), Revision(OIDS[2], b"b")]
+    summary = write_segment(path := tmp_path / "segment", items)
+    file = open_segment(path, summary)
+    entry, other = file.index_entries()
+    offset = {
+        "another record": other.offset,
+        "a header": 0,
+        "the middle of a line": entry.offset + 1,
+        "the end of the frame": len(file.read_frame(entry.frame, entry.size)),
+    }[target]
+    assert file.load(entry) == items[1]
+    with pytest.raises(Corrupt):
+        file.load(entry._replace(offset=offset))

@@ -146,7 +146,8 @@ def list_written(plan):
 
 
 def test_a_plan_writes_the_objects_that_existed_and_differ_now(plan):
-    plan.compare()
+    plan.compare(report_progress := Mock())
+    assert report_progress.call_count == sum(now is not None for _, now in OBJECTS.values())
     expected = {OIDS["changed"]: b"bb", OIDS["removed"]: b"ddd", OIDS["collected and stored again"]: b"eeee"}
     assert list_written(plan) == expected
     assert (plan.objects, plan.record_bytes, plan.newer_objects, plan.classes) == (3, 9, 3, {"?": 3})
