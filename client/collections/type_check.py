@@ -137,7 +137,7 @@ def _may_lack_field(index_set: IndexSet, label: str, name: str, cls: Any, *, war
         return not _has_empty_default(cls, name)
     if warns and index.is_ready and name != index.attributes[0] and index.kind != REQUIRED:
         # Only reading the whole index could show None.
-        message = "the index %s on %s may miss members that were stored without %s: call rebuild() once"
+        message = "the index %s on %s may miss or wrongly match members stored without %s: call rebuild() once"
         _warn_once(message, label, index_set.member_class, name)
     return index.kind != REQUIRED and name == index.attributes[0] and _has_default_entry(index_set, label)
 
