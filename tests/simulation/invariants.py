@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -56,6 +56,7 @@ class InvariantChecker:
         self._told: dict[int, int] = {}  # the highest commit index that a leader has sent to each node
         self._applied: dict[int, int] = {}  # node -> applied index in this incarnation
         self._tids: dict[int, dict[int, bytes]] = {}  # node -> database number -> last tid
+        self._unreported: defaultdict[int, dict[int, Entry]] = defaultdict(dict)  # node -> index -> entry
         self.linked: set[int] = set()  # indexes of the entries whose blob chunks a node has linked
         self.committed_before_restore: list[Entry] = []
         self.preserved_index = 0  # entries up to this index must survive the restore
@@ -86,6 +87,12 @@ class InvariantChecker:
 
     # ---- events from nodes -----------------------------------------------------------------------------
 
+    def on_log_opened(self, node: SimNode) -> None:
+        """Keep the entries that no node has reported yet, because the recovery may apply and compact them."""
+        first, last = max(len(self.committed) + 1, node.wal.first_index()), node.wal.last_index()
+        if first <= last:
+            self._unreported[node.id] |= {each.index: each for each in node.wal.entries(first, last + 1, 1 << 30)}
+
     def on_started(self, node: SimNode) -> None:
         self._commit[node.id] = 0
         self._applied[node.id] = node.engine.applied_index
@@ -93,14 +100,11 @@ class InvariantChecker:
         if node.id in self.unconfirmed_copies:
             self.unconfirmed_copies[node.id] = self.unconfirmed_copies[node.id] or node.engine.applied_index
             return
-        first_unreported = len(self.committed) + 1
-        if (
-            node.engine.applied_index >= first_unreported
-        ):  # the previous incarnation died before it reported these entries
-            for entry in node.wal.entries(
-                max(first_unreported, node.wal.first_index()), node.engine.applied_index + 1, 1 << 30
-            ):
-                self._check_committed(node, entry)
+        # The recovery has applied these entries, or the previous incarnation died before it reported them.
+        for index in range(len(self.committed) + 1, node.engine.applied_index + 1):
+            if index not in self._unreported[node.id]:
+                raise Violation(f"{node.name} starts with entry {index} applied, which its log never had")
+            self._check_committed(node, self._unreported[node.id][index])
         self._compare_digest(node)
 
     def on_installed(self, node: SimNode) -> None:

@@ -232,6 +232,7 @@ class SimNode:
         self.wal = wal
         self.state = state
         self.engine = state.default
+        self._checker.on_log_opened(self)
         durable = recover_state(wal, state, installed, self._identity)
         restored, self._is_copy = self._is_copy, False
         if restored:

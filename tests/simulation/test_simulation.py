@@ -90,6 +90,11 @@ def test_a_seed_passes(number: int) -> None:
     assert not run(number).failure
 
 
+def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> None:
+    """In this run, a sole voter with blob files exits after a failed sync, and finds three entries in its log."""
+    assert not run(7000179).failure
+
+
 @pytest.mark.timeout(600)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}
