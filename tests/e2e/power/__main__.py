@@ -56,7 +56,9 @@ def main(
     seed: Annotated[int, typer.Option(help="Fixes the steps and delays, but not the scheduling.")] = 1,
     kinds: Annotated[str, typer.Option(help=f"Some of: {', '.join(KINDS)}. Separate them by commas.")] = "",
     fs: Annotated[str, typer.Option(help="File systems, separated by commas.")] = ",".join(MKFS_OPTIONS),
-    scratch: Annotated[Path | None, typer.Option(help="Directory in which to create the images.")] = None,
+    scratch: Annotated[
+        Path | None, typer.Option(exists=True, file_okay=False, help="Directory in which to create the images.")
+    ] = None,
 ) -> None:
     """Cut the power of real file systems in image files, and check that nothing acknowledged is lost.
 
