@@ -21,6 +21,8 @@ from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
+from tests.simulation.invariants import InvariantChecker
+from tests.simulation.node import SimNode
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.witnesses import WITNESS_SCENARIO
 
@@ -92,7 +94,15 @@ def test_a_seed_passes(number: int) -> None:
 
 def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> None:
     """In this run, a sole voter with blob files exits after a failed sync, and finds three entries in its log."""
-    assert not run(7000179).failure
+    on_started, compacted = InvariantChecker.on_started, []
+
+    def count_compacted(checker: InvariantChecker, node: SimNode) -> None:
+        compacted.append(node.wal.base[0] - len(checker.committed))
+        on_started(checker, node)
+
+    with mock.patch.object(InvariantChecker, "on_started", count_compacted):
+        assert not Simulation(Plan.draw(7000179)).run().failure
+    assert max(compacted) > 0, "no recovery compacted an unreported entry: choose another seed"
 
 
 @pytest.mark.timeout(600)
