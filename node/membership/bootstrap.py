@@ -39,6 +39,7 @@ from raftstorage.node.membership.join import (
     joining_service,
 )
 from raftstorage.node.options import NodeOptions
+from raftstorage.node.rpc.tls import is_loopback
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import Wal
 
@@ -180,16 +181,16 @@ async def check_member_list(options: NodeOptions, identity: NodeIdentity, member
     """Compare `--member` with the stored addresses: the initial members, and the current `members`.
 
     Raises DirectoryError if they have no address in common, unless the cluster id proves that the directory is the
-    intended one, or the directory has never had an address and may found the cluster.
+    intended one, or the directory is a restored or embedded database that may found the cluster.
     """
     # A node that has just joined may not have received any members yet.
     if not options.members or not members or options.identity().cluster_id == identity.cluster_id:
         return
-    if not any(members.values()):
-        await _check_founder(options, identity)
-        return
     listed, stored = set(options.members.values()), ", ".join(sorted(members.values()))
     if listed.isdisjoint([*identity.members.values(), *members.values()]):
+        if _is_restored(members):
+            await _check_founder(options, identity)
+            return
         raise DirectoryError(
             f"{options.directory} belongs to cluster {identity.cluster_id}, whose members ({stored}) share no "
             "address with --member. Check --dir and --member. If all nodes have moved, add "
@@ -201,6 +202,14 @@ async def check_member_list(options: NodeOptions, identity: NodeIdentity, member
             "`raftstorage member` for that",
             stored,
         )
+
+
+def _is_restored(members: Mapping[int, str]) -> bool:
+    """Return whether the directory has one member, which no other machine can have reached.
+
+    An embedded node stores no address, and the temporary node of `restore --dir` stores a loopback address.
+    """
+    return len(members) == 1 and all(not address or is_loopback(address) for address in members.values())
 
 
 async def _check_founder(options: NodeOptions, identity: NodeIdentity) -> None:

@@ -130,7 +130,11 @@ def test_an_edited_member_list_must_share_an_address_with_the_stored_members(nod
         assert (status, "--member differs from the stored members" in log) == (0, True)
     assert node.run(f"--cluster-id={'1' * 32}")[0] == 5
 
-    node.address = f"127.0.0.1:{free_ports(1)[0]}"
+
+def test_a_node_that_has_moved_needs_its_cluster_id(node: OneNode) -> None:
+    process = node.start(member="1=old.invalid:7441")  # a sole member never dials its address
+    wait_until_leading(node.address)
+    node.stop(process)
     status, line = node.run()
     assert (status, "share no address" in line) == (5, True)
     process = node.start(*line.split()[-2:])  # the --cluster-id that the message suggests

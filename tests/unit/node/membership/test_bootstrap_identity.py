@@ -134,6 +134,9 @@ def test_a_member_does_not_start_with_a_join_address_in_another_cluster(director
         ({}, {1: "a:1", 2: "x:1"}, "", "warning"),
         (MEMBERS, {1: "x:1"}, "", "warning"),
         ({1: "y:1"}, {1: "x:1"}, "", "refusal"),
+        ({1: "127.0.0.1:9"}, {1: "x:1"}, "", "refusal"),
+        ({1: "127.0.0.1:9"}, {1: "127.0.0.1:9", 2: "127.0.0.1:10"}, "", "refusal"),
+        ({1: ""}, {1: "", 2: "x:1"}, "", "refusal"),
         ({1: "y:1"}, {1: "x:1"}, OURS, "silent"),
     ],
 )
@@ -144,11 +147,12 @@ def test_the_member_list_must_fit_the_directory(tmp_path, caplog, initial, curre
     assert ("--member differs" in caplog.text) == (expected == "warning")
 
 
-def test_a_restored_database_founds_a_cluster_only_when_all_other_nodes_are_empty(tmp_path, network):
+@pytest.mark.parametrize("address", ["", "127.0.0.1:25641", "[::1]:7441", "localhost:7441"])
+def test_a_restored_database_founds_a_cluster_only_when_all_other_nodes_are_empty(tmp_path, network, address):
     def check(options, *rounds):
         network.identify_nodes.reset_mock()
         network.identify_nodes.side_effect = rounds
-        asyncio.run(bootstrap.check_member_list(options, NodeIdentity(OURS, 1, {1: ""}), {1: ""}))
+        asyncio.run(bootstrap.check_member_list(options, NodeIdentity(OURS, 1, {1: address}), {1: address}))
         assert network.identify_nodes.call_count == len(rounds)
 
     options, empty = NodeOptions(1, tmp_path, MEMBERS | {3: "c:1"}, rejoin=True), pb.IdentifyReply(empty=True)
