@@ -35,9 +35,9 @@ from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import CHECK_INTERVAL_SECONDS, LogCompactor
 from raftstorage.node.replica.log_writer import Fatal, LogWriter, WriterFactory
 from raftstorage.node.replica.retention import max_retained_bytes
-from raftstorage.node.replica.slow_leader import SlowLeaderWatcher
 from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
 from raftstorage.node.replica.state import Observer, Transport
+from raftstorage.node.replica.transfer_watcher import PeerReports, TransferWatcher
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import SnapshotStore
@@ -75,17 +75,12 @@ class Environment:
     new_timeline_id: Callable[[], str] = new_instance
 
 
-class Peers(Protocol):
+class Peers(PeerReports, Protocol):
     """What a node knows about the other nodes."""
 
     @property
     def disk_full_peers(self) -> Collection[int]:
         """A live collection of the peers for which `has_space` is False."""
-
-    def is_connected(self, peer: int, /) -> bool: ...
-
-    def has_space(self, peer: int, /) -> bool | None:
-        """Return the peer's latest report, or None if the peer is disconnected or has sent none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +91,7 @@ class Replication:
         directory: The data directory, in which snapshots are installed.
         create_snapshot_store: Takes the arguments of `SnapshotStore` that depend on the driver.
         retention_seconds: How long the log is retained for a silent follower.
-        is_job_running: See `SlowLeaderWatcher`.
+        is_job_running: See `TransferWatcher`.
 
     See `Driver` and `SnapshotInstaller` for the other fields.
     """
@@ -174,6 +169,7 @@ class NodeComponents:
         self._compactor = self._create_compactor()
         if replication is not None:
             self._add_snapshots(replication)
+            TransferWatcher(self.driver, self.disk, replication.peers, replication.is_job_running)
 
     def _create_disk_watcher(self) -> DiskWatcher:
         driver, peers = self.driver, self._peers
@@ -181,8 +177,6 @@ class NodeComponents:
         return DiskWatcher(
             self._environment.measure_disk,
             self._settings.disk_reserve_bytes,
-            lambda: driver.transfer_candidates(peers.is_connected),
-            driver.transfer_leader,
             peers.has_space,
             self._environment.in_thread,
             unwritten=lambda: driver.databases.unflushed_bytes() + 2 * driver.backlog.bytes,
@@ -256,7 +250,7 @@ class NodeComponents:
         self.members = MembershipManager(driver, environment.new_timeline_id)
         self.members.restored = is_copy
         self.leadership = LeaderMaintenance(driver, self.members, environment.metrics)
-        storage = create_storage(
+        return create_storage(
             driver,
             identity=self._identity,
             limits=self._settings.limits,
@@ -266,9 +260,6 @@ class NodeComponents:
             full_peers=peers.disk_full_peers,
             level=lambda: driver.membership.level,
         )
-        if self._replication is not None:
-            SlowLeaderWatcher(driver, lambda node: bool(peers.has_space(node)), self._replication.is_job_running)
-        return storage
 
     def background_tasks(self) -> tuple[Coroutine[Any, Any, None], ...]:
         """Return the coroutines that run alongside the driver until the node stops."""

@@ -19,7 +19,7 @@ import enum
 import errno
 import logging
 import os
-from collections.abc import Awaitable, Callable, Collection, Mapping, Set
+from collections.abc import Awaitable, Callable, Collection, Set
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -33,9 +33,6 @@ from raftstorage.node.wal.files import SYSTEM
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_SECONDS = 1.0
-#: Intervals between attempts to transfer leadership. The first applies if the target voter reports free space, and
-#: the second if the target's free space is unknown.
-TRANSFER_RETRY_SECONDS, BLIND_TRANSFER_RETRY_SECONDS = 5.0, 60.0
 MIB = 1 << 20
 MIN_RESERVE_BYTES, MAX_RESERVE_BYTES = 256 * MIB, 4096 * MIB
 
@@ -129,29 +126,6 @@ class SpaceGauge:
         return self.measured_level
 
 
-class TransferPolicy:
-    """Decides when, and to which voter, a leader with a full disk transfers leadership. No I/O."""
-
-    def __init__(self, peer_has_space: Callable[[int], bool | None]) -> None:
-        self._peer_has_space = peer_has_space
-        self._last_attempt: float | None = None
-
-    def choose_target(self, voters: Mapping[int, int], now: float) -> int:
-        """Return the id of the voter to transfer leadership to, or 0 if no attempt should be made now.
-
-        `voters` maps the other reachable voters to their last log index. Voters that report enough space are
-        preferred to voters that have reported nothing. Within that group, the longest log wins.
-        """
-        known = {node: self._peer_has_space(node) for node in voters}
-        with_space = [node for node, has_space in known.items() if has_space]
-        pause = TRANSFER_RETRY_SECONDS if with_space else BLIND_TRANSFER_RETRY_SECONDS
-        candidates = with_space or [node for node, has_space in known.items() if has_space is None]
-        if not candidates or (self._last_attempt is not None and now - self._last_attempt < pause):
-            return 0
-        self._last_attempt = now
-        return max(candidates, key=lambda node: (voters[node], -node))
-
-
 class DiskWatcher:
     """Measures free disk space every second.
 
@@ -160,8 +134,6 @@ class DiskWatcher:
     Args:
         measure: Returns the disk usage. An OSError is tolerated, and any other exception ends `run`.
         reserve: See `SpaceGauge`.
-        voters: Returns the other reachable voters with their last log index. Empty on a follower.
-        transfer_leadership: Transfers leadership to the given node, or raises.
         peer_has_space: Returns a peer's latest report, or None if the peer is disconnected or has sent none.
         in_thread: Runs `measure` in a thread.
         unwritten: Returns the number of bytes that the database has buffered in memory.
@@ -170,14 +142,15 @@ class DiskWatcher:
         node_id: This node's id.
         full: A live collection of the peers for which `peer_has_space` is False, or None if there is none.
         written: See `SpaceGauge`.
+
+    Attributes:
+        on_shortage: Awaited after each poll that ends with less free space than the reserve.
     """
 
     def __init__(
         self,
         measure: Callable[[], DiskUsage],
         reserve: int,
-        voters: Callable[[], Mapping[int, int]],
-        transfer_leadership: Callable[[int], Awaitable[object]],
         peer_has_space: Callable[[int], bool | None] = lambda node: None,
         in_thread: Callable[[Callable[[], DiskUsage]], Awaitable[DiskUsage]] = asyncio.to_thread,
         unwritten: Callable[[], int] = lambda: 0,
@@ -187,12 +160,10 @@ class DiskWatcher:
         written: Callable[[], int] = lambda: 0,
     ) -> None:
         self.gauge = SpaceGauge(reserve, written)
+        self.on_shortage: list[Callable[[], Awaitable[None]]] = []
         self._measure = measure
-        self._voters = voters
-        self._transfer_leadership = transfer_leadership
         self._in_thread = in_thread
         self._unwritten = unwritten
-        self._transfer_policy = TransferPolicy(peer_has_space)
         self._peer_has_space = peer_has_space
         self._voter_sets = voter_sets
         self._node_id = node_id
@@ -271,10 +242,13 @@ class DiskWatcher:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def poll(self) -> None:
-        """Measure the free space now.
+        """Measure the free space now, and notify the listeners of a shortage."""
+        await self._update_gauge()
+        if self.gauge.measured_level is not SpaceLevel.AMPLE:
+            for listener in self.on_shortage:
+                await listener()
 
-        If this node is the leader and is low on space, try to transfer leadership.
-        """
+    async def _update_gauge(self) -> None:
         written = self.gauge.written()
         try:
             space = await self._in_thread(self._measure)
@@ -290,22 +264,11 @@ class DiskWatcher:
             numbers = {"free": space.free, "reserve": self.gauge.reserve}
             severity = logging.INFO if level is SpaceLevel.AMPLE else logging.WARNING
             log.log(severity, "disk: %s", level.value, extra=numbers)
-        if level is not SpaceLevel.AMPLE and (voters := self._voters()):
-            target = self._transfer_policy.choose_target(voters, asyncio.get_running_loop().time())
-            if target:
-                await self._try_transfer(target)
 
     def poll_inline(self) -> None:
         """Measure the free space in the calling thread. Errors are ignored, because `run` will report them."""
         with suppress(Exception):
             self.gauge.update(self._measure(), self._unwritten())
-
-    async def _try_transfer(self, target: int) -> None:
-        log.warning("transferring leadership to node %d because this node's disk is nearly full", target)
-        try:
-            await self._transfer_leadership(target)
-        except Exception as error:
-            log.warning("leadership transfer to node %d failed: %s", target, str(error) or type(error).__name__)
 
 
 class DiskFull(OSError):

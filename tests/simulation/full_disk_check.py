@@ -8,8 +8,9 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
-from raftstorage.node.datadir.disk_space import POLL_INTERVAL_SECONDS, TRANSFER_RETRY_SECONDS, SpaceLevel
+from raftstorage.node.datadir.disk_space import POLL_INTERVAL_SECONDS, SpaceLevel
 from raftstorage.node.raft.quorum import is_vote_lost
+from raftstorage.node.replica.transfer_policy import TRANSFER_RETRY_SECONDS
 
 from tests.simulation.client import Refused
 from tests.simulation.disk import AMPLE_BYTES

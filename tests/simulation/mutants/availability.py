@@ -6,8 +6,8 @@ from contextlib import AbstractContextManager, ExitStack
 from unittest import mock
 
 from raftstorage.node.raft import core, transfer
-from raftstorage.node.replica import slow_leader
 from raftstorage.node.replica.state import DriverView
+from raftstorage.node.replica.transfer_policy import TransferPolicy
 
 
 def counts_stalled_voters_as_spare() -> AbstractContextManager[object]:
@@ -22,7 +22,7 @@ def takes_heartbeats_for_progress() -> AbstractContextManager[object]:
 
 
 def keeps_leadership_on_a_slow_disk() -> AbstractContextManager[object]:
-    return mock.patch.object(slow_leader.SlowLeaderPolicy, "choose_target", lambda self, seen, now: 0)
+    return mock.patch.object(TransferPolicy, "_choose_for_slow_disk", lambda self, seen, now: 0)
 
 
 def steps_aside_while_all_disks_are_slow() -> AbstractContextManager[object]:

@@ -6,11 +6,12 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceGauge, SpaceLevel, TransferPolicy
+from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceGauge, SpaceLevel
+from raftstorage.node.replica.transfer_policy import TransferPolicy
 
 
 def keeps_leadership_on_a_full_disk() -> AbstractContextManager[object]:
-    return mock.patch.object(TransferPolicy, "choose_target", lambda self, voters, now: 0)
+    return mock.patch.object(TransferPolicy, "_choose_for_full_disk", lambda self, seen, now: 0)
 
 
 def accepts_writes_on_a_full_disk() -> AbstractContextManager[object]:

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from operator import eq
 from pathlib import Path
+from unittest import mock
 
 import grpc.aio
 import pytest
@@ -126,7 +127,7 @@ def test_leadership_moves_to_a_node_with_free_space(tmp_path: Path) -> None:
                 if old.options.node_id == target:
                     continue
                 await until(partial(reaches_both, old), lambda: asyncio.sleep(0.01))
-                old.disk._transfer_policy._peer_has_space = partial(eq, target)
+                old._peers.has_space = partial(eq, target)
                 old.disk._measure = lambda: DiskUsage(10, 1 << 40)
                 await old.disk.poll()
                 new = await leader(found)
@@ -140,6 +141,22 @@ def test_leadership_moves_to_a_node_with_free_space(tmp_path: Path) -> None:
                 )  # two full disks out of three would block the next write
                 await old.disk.poll()
                 await until(lambda: not new.disk._full, lambda: asyncio.sleep(0.01))  # noqa: B023
+
+    asyncio.run(work())
+
+
+def test_a_failed_transfer_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def time_out(target: int) -> int:
+        raise TimeoutError
+
+    async def work() -> None:
+        async with nodes(tmp_path, 3) as found:
+            old = await leader(found)
+            await until(partial(reaches_both, old), lambda: asyncio.sleep(0.01))
+            old.disk._measure = lambda: DiskUsage(10, 1 << 40)
+            with mock.patch.object(old.driver, "transfer_leader", time_out):
+                await old.disk.poll()
+            assert "failed: TimeoutError" in caplog.text
 
     asyncio.run(work())
 

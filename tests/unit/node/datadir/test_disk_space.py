@@ -1,4 +1,4 @@
-"""A disk that fills up: when writes are rejected, which node gets leadership, and automatic recovery."""
+"""A disk that fills up: when writes are rejected, who is notified, and automatic recovery."""
 
 from __future__ import annotations
 
@@ -11,13 +11,10 @@ from pathlib import Path
 import pytest
 from raftstorage.node.datadir import disk_space
 from raftstorage.node.datadir.disk_space import (
-    BLIND_TRANSFER_RETRY_SECONDS,
-    TRANSFER_RETRY_SECONDS,
     DiskUsage,
     DiskWatcher,
     SpaceGauge,
     SpaceLevel,
-    TransferPolicy,
     default_reserve,
     disk_usage,
     measure_and_ensure_ballast,
@@ -94,63 +91,31 @@ def test_disk_usage_comes_from_the_file_system(tmp_path: Path) -> None:
         disk_usage(tmp_path / "nowhere")
 
 
-VOTERS = {2: 70, 3: 90, 4: 80}
-
-
-@pytest.mark.parametrize(
-    ("peer_space", "target"),
-    [
-        ({2: True, 3: False, 4: True}, 4),  # the longest log among voters with space
-        ({2: True, 3: None, 4: None}, 2),  # known free space beats a longer log
-        ({2: None, 3: False, 4: None}, 4),
-        ({2: None, 3: None, 4: None}, 3),
-        ({2: False, 3: False, 4: False}, 0),
-    ],
-)
-def test_the_choice_of_transfer_target(peer_space: dict[int, bool | None], target: int) -> None:
-    assert TransferPolicy(peer_space.__getitem__).choose_target(VOTERS, 0.0) == target
-
-
-@pytest.mark.parametrize(
-    ("has_space", "pause"), [(True, TRANSFER_RETRY_SECONDS), (None, BLIND_TRANSFER_RETRY_SECONDS)]
-)
-def test_the_interval_between_transfer_attempts(has_space: bool | None, pause: float) -> None:
-    handover = TransferPolicy(lambda node: has_space)
-    times = [handover.choose_target(VOTERS, float(second)) for second in range(200)]
-    tried = [second for second, target in enumerate(times) if target]
-    assert tried == list(range(0, 200, int(pause)))
-
-
 class World:
     """A DiskWatcher that the test polls explicitly."""
 
     def __init__(self) -> None:
         self.free = 1000
-        self.voters: dict[int, int] = {}
-        self.given: list[int] = []
-        self.error: Exception | None = None
+        self.shortages = 0
         self.broken = False
         self.peer_space: dict[int, bool | None] = {}
         self.voter_sets: tuple[set[int], ...] = ()
         self.watcher = DiskWatcher(
             self.measure,
             1000,
-            lambda: self.voters,
-            self.give,
             lambda node: self.peer_space.get(node),
             voter_sets=lambda: self.voter_sets,
             node_id=1,
         )
+        self.watcher.on_shortage.append(self.count_shortage)
 
     def measure(self) -> DiskUsage:
         if self.broken:
             raise OSError("stale file handle")
         return DiskUsage(self.free, 10_000)
 
-    async def give(self, node: int) -> None:
-        self.given.append(node)
-        if self.error is not None:
-            raise self.error
+    async def count_shortage(self) -> None:
+        self.shortages += 1
 
     def poll(self, times: int = 1) -> SpaceLevel:
         async def work() -> None:
@@ -161,25 +126,21 @@ class World:
         return self.watcher.level
 
 
-def test_a_leader_with_a_full_disk_transfers_leadership_and_a_follower_stays() -> None:
+def test_each_poll_reports_a_shortage() -> None:
     world = World()
     world.free = 10
-    assert world.poll() is SpaceLevel.CRITICAL and world.given == []
-    world.voters = VOTERS
-    world.poll(3)
-    assert world.given == [3]
+    assert world.poll(3) is SpaceLevel.CRITICAL and world.shortages == 3
     assert "0 MiB are free, and the reserve is 0 MiB" in world.watcher.problem()
     assert "free up space" in world.watcher.problem(), "the problem must say what to do"
 
 
 def test_writes_resume_automatically() -> None:
     world = World()
-    world.voters = VOTERS
     world.free = 900
     assert world.poll() is SpaceLevel.LOW
     world.free = 5000
     assert world.poll(5) is SpaceLevel.AMPLE and world.watcher.problem() == ""
-    assert world.given == [3]
+    assert world.shortages == 1
 
 
 @pytest.mark.parametrize(
@@ -214,14 +175,6 @@ def test_a_leader_does_not_fill_the_disks_of_a_majority(
     assert world.watcher.level_for_writes() is SpaceLevel.CRITICAL, "the leader's own disk must take precedence"
 
 
-def test_a_failed_leadership_transfer_changes_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    world = World()
-    world.voters, world.free, world.error = VOTERS, 10, TimeoutError()
-    with caplog.at_level(logging.WARNING):
-        assert world.poll() is SpaceLevel.CRITICAL
-    assert "leadership transfer to node 3 failed: TimeoutError" in caplog.text
-
-
 def test_a_measurement_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     world.free = 10
@@ -250,7 +203,7 @@ def test_a_removed_directory_stops_the_node(tmp_path: Path, removed: str) -> Non
         shutil.rmtree(directory.path)
     if removed == "replaced":
         NodeDirectory.open(directory.path).close()
-    watcher = DiskWatcher(measure, 0, dict, lambda node: asyncio.sleep(0))
+    watcher = DiskWatcher(measure, 0)
     with pytest.raises(DirectoryError, match="was moved or removed"):
         asyncio.run(watcher.run())
     directory.close()
@@ -269,7 +222,7 @@ def test_the_initial_usage_replaces_the_first_poll_unless_space_is_low(free: int
         await asyncio.sleep(0)
         running.cancel()
 
-    watcher = DiskWatcher(World().measure, 1000, dict, lambda node: asyncio.sleep(0), in_thread=measure_disk)
+    watcher = DiskWatcher(World().measure, 1000, in_thread=measure_disk)
     watcher.set_initial_usage(DiskUsage(free, 10_000))
     asyncio.run(begin())
     assert len(calls) == polls
