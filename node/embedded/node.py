@@ -47,6 +47,7 @@ from raftstorage.node.datadir.identity import (
 from raftstorage.node.datadir.startup import DurableState, open_durable_state
 from raftstorage.node.embedded.admin import EmbeddedAdminService
 from raftstorage.node.embedded.log_writer import InlineLogWriter
+from raftstorage.node.embedded.named_databases import refuse_database_name
 from raftstorage.node.embedded.ownership import (
     acquire_or_connect,
     is_root_in_user_directory,
@@ -327,6 +328,7 @@ class EmbeddedNode:
 
     def _open(self, create: bool) -> _OpenedDirectory:
         with ExitStack() as files:
+            refuse_database_name(self.path)
             if not create and not self.path.exists():
                 raise DirectoryError(f"there is no database in {self.path}")
             self.directory = directory = NodeDirectory.open(self.path, self._lock_timeout)

@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from raftstorage.node.datadir.identity import acquire_lock
+from raftstorage.node.datadir.identity import DirectoryError, acquire_lock
+from raftstorage.node.embedded.named_databases import refuse_database_name
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto.util.threads import get_unpatched
 
@@ -71,10 +72,13 @@ def spawn_daemon(path: Path, limits: SessionLimits, *, create: bool) -> str:
     Blocks until the daemon is serving. Returns an empty string on success, and otherwise an error message.
     """
     try:
+        refuse_database_name(path)
         if create:
             path.mkdir(parents=True, exist_ok=True)
         with spawn_lock(path) as acquired:
             return _spawn_and_wait(path, limits, "create" if create else "found") if acquired else ""
+    except DirectoryError as error:
+        return str(error)
     except OSError as error:
         return f"{path} cannot be used: {error.strerror}"
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from raftstorage.node.engine.schema import seal, unseal
@@ -291,6 +291,14 @@ def _require_valid_name(name: str) -> None:
 
 def _row_key(number: int) -> bytes:
     return _ROW_KEY + number.to_bytes(8)
+
+
+def read_names(read_meta: Callable[[bytes], Mapping[bytes, bytes] | None]) -> dict[str, int]:
+    """Return the database numbers by name. `read_meta` returns the `meta` items that have a key prefix."""
+    return {DEFAULT_DATABASE: 0} | {
+        unseal("meta", key, sealed)[_ROW.size :].decode(): int.from_bytes(key[len(_ROW_KEY) :])
+        for key, sealed in (read_meta(_ROW_KEY) or {}).items()
+    }
 
 
 def scan_catalog_items(store: KeySpace) -> Iterator[tuple[bytes, bytes]]:

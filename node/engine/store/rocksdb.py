@@ -557,19 +557,37 @@ def _has_known_format(directory: Path) -> bool:
 
     Returns False if the database cannot be opened. Raises EngineError if the format is unsupported.
     """
+    items = peek_meta(directory, STATE_KEY)
+    if items is None:
+        return False  # Opening the database for writing will fail too, and will report the reason.
+    if STATE_KEY in items:
+        read_state(items[STATE_KEY])
+    return True
+
+
+def peek_meta(directory: Path, prefix: bytes) -> dict[bytes, bytes] | None:
+    """Return the flushed items of the `meta` family whose keys start with `prefix`, without locking the database.
+
+    Returns None if the database cannot be opened. Raises EngineError if it cannot be read.
+    """
     try:
         reading = rocksdict.AccessType.read_only()
         database = rocksdict.Rdict(str(directory), _options(CACHE_BYTES), access_type=reading)
     except Exception:
-        return False  # Opening the database for writing will fail too, and will report the reason.
+        return None
+    family, items = _PREFIXES["meta"], {}
     try:
         with _translate_errors("read"):
-            sealed: bytes | None = database.get(_PREFIXES["meta"] + STATE_KEY)
+            cursor = database.iter(_TOTAL_ORDER_OPTIONS)
+            cursor.seek(family + prefix)
+            while cursor.valid() and (key := cursor.key()).startswith(family + prefix):
+                items[key.removeprefix(family)] = cursor.value()
+                cursor.next()
+            cursor.status()
+            del cursor  # An open iterator would keep the database open.
     finally:
         database.close()
-    if sealed is not None:
-        read_state(sealed)
-    return True
+    return items
 
 
 def open_store(directory: Path, cache_bytes: int = CACHE_BYTES) -> RocksStore:
