@@ -151,14 +151,25 @@ class Installation(_message.Message):
     def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ..., unpacked: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class UpkeepStatus(_message.Message):
-    __slots__ = ("settings", "state", "unpacked")
+    __slots__ = ("settings", "state", "unpacked", "uncollected", "unwritable")
+    class UnwritableEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     UNPACKED_FIELD_NUMBER: _ClassVar[int]
+    UNCOLLECTED_FIELD_NUMBER: _ClassVar[int]
+    UNWRITABLE_FIELD_NUMBER: _ClassVar[int]
     settings: UpkeepSettings
     state: UpkeepState
     unpacked: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, settings: _Optional[_Union[UpkeepSettings, _Mapping]] = ..., state: _Optional[_Union[UpkeepState, _Mapping]] = ..., unpacked: _Optional[_Iterable[str]] = ...) -> None: ...
+    uncollected: _containers.RepeatedScalarFieldContainer[str]
+    unwritable: _containers.ScalarMap[str, str]
+    def __init__(self, settings: _Optional[_Union[UpkeepSettings, _Mapping]] = ..., state: _Optional[_Union[UpkeepState, _Mapping]] = ..., unpacked: _Optional[_Iterable[str]] = ..., uncollected: _Optional[_Iterable[str]] = ..., unwritable: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class UpkeepSettings(_message.Message):
     __slots__ = ("options",)

@@ -11,7 +11,7 @@ from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, FOLLOW, I
 from .delays import check_delays
 from .finding import Finding
 from .installation import Adviser
-from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply
+from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply, list_replies
 from .upkeep import describe_differences, format_names, is_overdue
 
 #: The offloader is reported if its last complete pass is older than this.
@@ -24,6 +24,7 @@ def check_jobs(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     yield from _check_separate_pack(statuses)
     yield from _check_offloader(statuses)
     yield from _check_upkeep(statuses)
+    yield from _check_directories(statuses)
     yield from check_delays(statuses)
 
 
@@ -83,6 +84,19 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             f"the offloader reports a problem ({tier.problem})",
             adviser.choose("check the offloader's log", chart=read_log),
         )
+
+
+def _check_directories(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report the voters whose jobs would fail on a directory. This is advice, because only a leader runs jobs."""
+    for reply in list_replies(statuses):
+        for option, reason in sorted(reply.upkeep.unwritable.items()) if reply.role != "learner" else ():
+            yield Finding(
+                f"node {reply.node_id} cannot write to its {option} directory "
+                f"{reply.upkeep.settings.options.get(option, '')} ({reason}), which it needs as the leader",
+                "mount or create the directory on that machine, and let the node's account write to it. Under "
+                "systemd, also allow it in the unit (docs/operations/systemd-operations.md, Allow a directory)",
+                advisory=True,
+            )
 
 
 def _check_upkeep(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:

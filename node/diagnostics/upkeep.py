@@ -68,6 +68,12 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
             f"set {adviser.choose('the node option pack-days', chart='the value pack.days')}, or run raftstorage "
             "pack --days DAYS"
         )
+    if source.upkeep.uncollected:
+        notices.append(
+            f"scheduled packs keep the deleted objects and blobs of {format_names(source.upkeep.uncollected)}. To "
+            "remove them, add a database to the node option pack-collect, which is safe only if no other database "
+            "refers to it. To keep them, mark the database with raftstorage keep-garbage"
+        )
     return notices
 
 

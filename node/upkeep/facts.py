@@ -9,8 +9,9 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.storage import StorageService
+from raftstorage.node.upkeep.options import Settings
 from raftstorage.proto.auth import has_role
-from raftstorage.proto.settings.upkeep import BACKUP, OFFLOAD, PACK
+from raftstorage.proto.settings.upkeep import BACKUP, OFFLOAD, PACK, select_collectable
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
 from raftstorage.proto.util.text import sanitize_text
 
@@ -94,6 +95,29 @@ def estimate_restore_bytes(databases: Databases) -> int:
     return 2 * max(each.approximate_size()[0] + each.tier.total_bytes for each in databases.engines.values())
 
 
+def _is_writable(engine: Engine) -> bool:
+    return not (engine.site_role.following or engine.site_role.stopped)
+
+
+def list_uncollected(databases: Databases, settings: Settings) -> list[str]:
+    """Return the names of the databases that the nodes pack without ever collecting garbage.
+
+    Empty databases are left out, and so are those whose keep-garbage mark says that this is intended.
+    """
+    if "pack-days" not in settings:
+        return []
+    names = {number: row.name for number, row in databases.catalog.rows.items()}
+    collectable = select_collectable(names, settings.get("pack-collect", "").split())
+    return [
+        names[number]
+        for number, engine in databases.engines.items()
+        if names[number] not in collectable
+        and engine.last_tid != Z64
+        and _is_writable(engine)
+        and not engine.packs.keeps_garbage
+    ]
+
+
 def list_unpacked(
     databases: Databases, now: float, min_bytes: int | None = None, min_seconds: float | None = None
 ) -> list[str]:
@@ -105,8 +129,7 @@ def list_unpacked(
     min_seconds = MIN_UNPACKED_SECONDS if min_seconds is None else min_seconds
     names = []
     for number, engine in databases.engines.items():
-        is_writable = not (engine.site_role.following or engine.site_role.stopped)
-        if is_writable and not engine.is_unchanged_copy and engine.approximate_size()[0] >= min_bytes:
+        if _is_writable(engine) and not engine.is_unchanged_copy and engine.approximate_size()[0] >= min_bytes:
             oldest = next(engine.state.store.scan("transactions", next_tid(engine.pack.tid or Z64)), None)
             if oldest is not None and oldest[0] < timestamp_tid(max(0.0, now - min_seconds)):
                 names.append(databases.catalog.rows[number].name)

@@ -21,7 +21,8 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.service.storage import StorageService
-from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_unpacked
+from raftstorage.node.upkeep.directories import DirectoryMonitor
+from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_uncollected, list_unpacked
 from raftstorage.node.upkeep.options import Settings, UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
@@ -77,6 +78,7 @@ class Supervisor:
         self._driver = driver
         self._cluster_id = cluster_id
         self._services = services
+        self._directories = DirectoryMonitor(options.settings)
         self._term: _Term | None = None
         self._follow_error = ""
         self._follow_exits = 0
@@ -98,6 +100,8 @@ class Supervisor:
             settings=UpkeepSettings(options=self._options.settings),
             state=self.read_state() if self._term is None else self._term.schedule.state,
             unpacked=list_unpacked(self._driver.databases, self._clock.now()),
+            uncollected=list_uncollected(self._driver.databases, self._options.settings),
+            unwritable=self._directories.list_obstacles(),
         )
 
     def is_job_heavy(self) -> bool:
@@ -115,6 +119,7 @@ class Supervisor:
     async def run(self) -> None:
         """Supervise until cancelled. No error in here may stop the node."""
         try:
+            self._directories.start()
             await self.runner.remove_scratch()
             while True:
                 try:
@@ -129,6 +134,7 @@ class Supervisor:
         except LeadershipLost:  # the driver has stopped
             pass
         finally:
+            self._directories.stop()
             self._end_term()
             await self.runner.close()
 

@@ -23,6 +23,7 @@ from raftstorage.ops.supervision import limit_time
 from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.settings.upkeep import select_collectable
 from raftstorage.proto.tids import (
     Z64,
     format_tid_time,
@@ -87,20 +88,11 @@ def find_skip_reason(addresses: str, tid: bytes, timeout: float, *, reports: boo
 
 
 def list_collectable(addresses: str, chosen: Collection[str], timeout: float) -> set[str]:
-    """Return the names of the databases in which a scheduled pack may collect garbage.
-
-    Imported references between databases leave no keep-garbage mark. Unless the cluster has only its default
-    database, the operator must therefore have `chosen` a database by name, or all of them with "*".
-    """
+    """Return the names of the cluster's databases in which a scheduled pack may collect garbage."""
     databases = Catalog(split_location(addresses)[0], timeout=timeout).list().databases
     for name in sorted(set(chosen) - {"*", DEFAULT_DATABASE, *(each.name for each in databases)}):
         echo(f"warning: cannot collect garbage in {name!r}: there is no database of that name", err=True)
-    allows_all = "*" in chosen or [each.number for each in databases] == [0]
-    return {
-        each.name
-        for each in databases
-        if allows_all or each.name in chosen or (not each.number and DEFAULT_DATABASE in chosen)
-    }
+    return select_collectable({each.number: each.name for each in databases}, chosen)
 
 
 def pack(

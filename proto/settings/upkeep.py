@@ -4,8 +4,9 @@ A report is one line on the pipe that REPORT_VARIABLE names: its kind, a space, 
 their own pipe, because a command's output may quote whatever a tenant has stored.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.util.text import parse_duration
 
 BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
@@ -37,6 +38,20 @@ MAX_REPORT_CHARS = 500
 
 #: The jobs that show their progress in the database.
 CONTINUOUS_JOBS = (BACKUP, OFFLOAD, FOLLOW)
+
+
+def select_collectable(names: Mapping[int, str], chosen: Collection[str]) -> set[str]:
+    """Return the databases in which a scheduled pack may collect garbage, given all their `names` by number.
+
+    Imported references between databases leave no keep-garbage mark. Unless the cluster has only its default
+    database, the operator must therefore have `chosen` a database by name, or all of them with "*".
+    """
+    allows_all = "*" in chosen or list(names) == [0]
+    return {
+        name
+        for number, name in names.items()
+        if allows_all or name in chosen or (not number and DEFAULT_DATABASE in chosen)
+    }
 
 
 def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:

@@ -4,6 +4,7 @@ import json
 import os
 import socket
 import sys
+import threading
 import time
 from contextlib import ExitStack, closing
 from functools import partial
@@ -18,7 +19,7 @@ from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.node.node import Node
 from raftstorage.node.service.admin.cluster_monitor import REQUEST
-from raftstorage.node.upkeep import facts, runner, supervisor
+from raftstorage.node.upkeep import directories, facts, runner, supervisor
 from raftstorage.node.upkeep.schedule import JOBS, Schedule
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands import pack, sites
@@ -278,6 +279,68 @@ def test_a_scheduled_pack_collects_only_where_that_is_safe(site):
         databases.pop(name, None)
         hosting.catalog.drop(name, force=True)
     assert collected() == {"1"}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, ""),
+        ({"pack_days": "7"}, "the databases 1, shop"),
+        ({"pack_days": "7", "pack_collect": ["shop"]}, "the database 1"),
+        ({"pack_days": "7", "pack_collect": ["1"]}, "the database shop"),
+        ({"pack_days": "7", "pack_collect": ["*"]}, ""),
+    ],
+)
+def test_status_names_the_databases_that_scheduled_packs_never_collect(site, options, expected):
+    def list_named():
+        notices = [each for each in list_notices(site.statuses()) if "pack-collect" in each]
+        assert all("safe only if no other database refers to it" in each for each in notices)
+        return "".join(each.partition("blobs of ")[2].partition(". ")[0] for each in notices)
+
+    hosting = site.start(**options)
+    hosting.catalog.create(["empty", "marked", "moved"])
+    for name in ("1", "shop", "marked", "moved"):
+        write(hosting.database(name), value=1)
+    fence(hosting.storage("moved"))
+    CliRunner().invoke(app, ["keep-garbage", f"{hosting.addresses}/marked"])
+    assert list_named() == expected
+
+    for name in ("shop", "empty", "marked", "moved"):
+        hosting.catalog.drop(name, force=True)
+    assert (list_named(), assess_health(site.statuses())) == ("", "healthy")
+
+
+def list_unwritable(statuses):
+    return [each for each in diagnose(statuses) if "cannot write" in each.text]
+
+
+def test_every_voter_reports_a_backup_directory_that_it_could_not_write(site, tmp_path, monkeypatch):
+    monkeypatch.setattr(directories, "CHECK_INTERVAL_SECONDS", 0.02)
+    (tmp_path / "mount").touch()
+    site.start(3, backup=str(tmp_path / "mount/site"), blob_store=str(tmp_path / "mount/blobs"))
+    site.wait_for(lambda: len(list_unwritable(site.statuses())) == 3)
+    statuses = site.statuses()
+    for finding in list_unwritable(statuses):
+        assert finding.advisory and f"backup directory {tmp_path}/mount/site (not a directory)" in finding.text
+    statuses[0].reply.role = "learner"
+    assert len(list_unwritable(statuses)) == 2
+
+    (tmp_path / "mount").unlink()
+    site.wait_for(lambda: not list_unwritable(site.statuses()))
+    assert not (tmp_path / "mount").exists()
+
+
+def test_a_hung_mount_is_reported_and_delays_nothing(site, tmp_path, monkeypatch):
+    mounted = threading.Event()
+    monkeypatch.setattr(directories, "MAX_CHECK_SECONDS", 0)
+    monkeypatch.setattr(directories, "find_write_obstacle", lambda _: mounted.wait() and "")  # a mock of the mount
+    try:
+        write(site.start(blob_store=str(tmp_path / "blobs"), offload_after="1").database("shop"), value=1)
+        (finding,) = list_unwritable(site.statuses())
+        assert "blob-store directory" in finding.text and "does not respond" in finding.text
+        site.close()
+    finally:
+        mounted.set()
 
 
 def test_a_scheduled_pack_waits_for_the_first_commit_after_a_copy(site, tmp_path):
