@@ -19,6 +19,7 @@ from itertools import chain
 from typing import Any, Self, TypeVar, cast
 
 import transaction
+from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageBusy
 from raftstorage.client.objects.error_context import (
@@ -289,6 +290,8 @@ class _StepRunner:
     def _supply_field(self, error: BaseException | None) -> bool:
         """Supply a deferred or withheld default that the step has read. Returns whether to try the step again."""
         if not isinstance(error, MissingAttributeError) or (error.obj, error.name) in self._transactions.supplied:
+            return False
+        if not issubclass(cast(type, error.obj), Persistent):  # an embedded dataclass gets no default in a step
             return False
         if not store_deferred_defaults(self._transactions.run, error):
             self._transactions.supplied.add((error.obj, error.name))

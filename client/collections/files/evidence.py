@@ -61,6 +61,9 @@ class Evidence:
         self._cls, self._typed, self._references, self._read_members = cls, typed, references, read_members
         self._stored_types = lru_cache(None)(lambda name: _collect_types(self.stored_values(name)))
         self._is_common = lru_cache(None)(lambda name: all(name in each for each in read_members()))
+        #: For each text attribute that an update clears, the empty values that old and new members store in it.
+        self._old_empty_values: dict[str, set[Any]] = {}
+        self._new_empty_values: dict[str, set[Any]] = {}
 
     @cached_property
     def _sample(self) -> list[Mapping[str, Any]]:
@@ -69,17 +72,32 @@ class Evidence:
     def stored_values(self, name: str) -> Iterator[Any]:
         return (each[name] for each in self._sample if name in each)
 
-    def stores_none(self, name: str) -> bool:
-        return any(each is None for each in self.stored_values(name))
-
     def find_empty_text(self, name: str) -> Any:
-        """Return the value of an empty CSV cell, for a class that is not seen to store None in the attribute.
+        """Return the empty text that an empty CSV cell may stand for, or None if the cell can only mean None.
 
-        This is None, unless the attribute is declared as text and only an argument's default makes it optional.
+        The cell is ambiguous if the attribute is declared as text, and only an argument's default makes it
+        optional. A load stores the text only if the class is seen to store it.
         """
         hint = annotated_types(self._cls).get(name)
         is_text = self._is_csv and name not in self._typed and (hint is str or hint is bytes)
         return hint() if hint and is_text and is_none_only_an_argument(self._cls, name) else None
+
+    def find_cleared_value(self, name: str) -> Any:
+        """Return what an update stores for None: empty text if that is the members' only empty value.
+
+        New members take precedence, because they show what the constructor returns.
+        """
+        if (text := self.find_empty_text(name)) is None:
+            return None
+        if name not in self._old_empty_values:
+            self._old_empty_values[name] = _collect_empty_values(name, self._sample)
+            self._new_empty_values[name] = set()
+        return text if (self._new_empty_values[name] or self._old_empty_values[name]) == {text} else None
+
+    def record_new_member(self, stored: Mapping[str, Any]) -> None:
+        """Add a new member's attributes to the evidence for the attributes that `find_cleared_value` was given."""
+        for name, found in self._new_empty_values.items():
+            found |= _collect_empty_values(name, [stored])
 
     def find_absent(self, given: Set[str], arguments: list[str]) -> list[str]:
         """Return the attributes that a row needs, if it lacks these arguments and so skips the constructor."""
@@ -104,9 +122,12 @@ class Evidence:
                 "cell, skip the column, or declare the attribute itself as optional, in the class or in types="
             )
         else:
-            is_doubtful = not is_constructed and not self.stores_none(name)
+            is_doubtful = not is_constructed and not any(each is None for each in self.stored_values(name))
             if is_doubtful and is_none_only_an_argument(cls, name):
-                message = "%s.%s is loaded as None, which its annotation omits. Fill in the cell, or add `| None`"
+                message = (
+                    "%s.%s is loaded as None, which its annotation omits. Fill in the cell, add `| None`, or pass "
+                    "its type in types="
+                )
                 _warn_once(message, cls.__name__, name)
             is_doubtful &= annotated_types(cls).get(name, UNKNOWN) is UNKNOWN  # `day: date = None` allows None
         if is_doubtful:
@@ -161,6 +182,12 @@ def _is_declared_fully(cls: type, name: str, is_none: bool) -> bool:
     hint, is_optional = split_optional(annotated_types(cls).get(name))
     is_declared = is_annotated(cls, name) and (is_optional if is_none else not _has_untyped_items(hint))
     return is_declared or isinstance(getattr(cls, name, None), property)
+
+
+def _collect_empty_values(name: str, members: Iterable[Mapping[str, Any]]) -> set[Any]:
+    """Return the None and the empty text that members store in an attribute, or in `_name` for a property."""
+    values = (each.get(name, each.get(f"_{name}", UNKNOWN)) for each in members)
+    return {each for each in values if each is None or (type(each) in (str, bytes) and not each)}
 
 
 def _collect_types(values: Iterable[Any]) -> Types:

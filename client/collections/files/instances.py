@@ -60,8 +60,8 @@ def create_instance(
         held = state[name] if name in state else getattr(made, name, _MISSING) if is_slot(cls, name) else _MISSING
         if name in arguments and held is _MISSING:
             continue
-        if value is None and name in arguments and held is not None:  # the constructor replaces None
-            value = evidence.find_empty_text(name)
+        if value is None and name in arguments and _is_same_text(held, evidence.find_empty_text(name)):
+            value = held  # the constructor has turned an empty cell into empty text
         is_kept = name in arguments and (held is value or held == value)
         held = None if held is _MISSING else held
         conformed = held if is_kept else _conform(value, _find_model(name, value, held, evidence))
@@ -78,6 +78,10 @@ def create_instance(
         except AttributeError as error:
             _raise_failed_assignment(cls, name, error)
     return made
+
+
+def _is_same_text(held: Any, text: str | bytes | None) -> bool:
+    return isinstance(held, str | bytes) and held == text
 
 
 def _conform_to_default(value: Any, make: Callable[[], Any]) -> Any:
@@ -134,8 +138,6 @@ def update_attribute(obj: Any, name: str, value: Any, format_value: Formatter, e
             "row, put that row first"
         )
     own = None if held is _MISSING else held
-    if value is None and (text := evidence.find_empty_text(name)) is not None and not evidence.stores_none(name):
-        value = text
     if (conformed := _conform(value, _find_model(name, value, own, evidence), format_value)) is not held:
         evidence.check(name, conformed, own)
         try:

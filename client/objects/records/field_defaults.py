@@ -128,10 +128,15 @@ def list_refused_fields(obj: Any) -> list[str]:
 
 def make_withheld_defaults(obj: Any) -> dict[str, Any]:
     """Return the values that an object would have outside the running migration step, but lacks inside it."""
-    if not _doubted or not is_in_step() or not isinstance(obj, Persistent):
+    if not is_in_step() or not isinstance(obj, Persistent):
         return {}
     cls: type = type(obj)
     return {name: default_factories(cls)[name]() for name in list_refused_fields(obj) if (cls, name) in _doubted}
+
+
+def is_supplied_to_step(obj: Any, name: str) -> bool:
+    """Return whether the running migration step is given a field that other steps find missing."""
+    return (step := _step.get()) is not None and (type(obj), name) in step[1]
 
 
 def is_withheld(error: BaseException) -> bool:
@@ -295,7 +300,8 @@ class _Refusal(NamedTuple):
 class _EmbeddedDefault(NamedTuple):
     """A descriptor that supplies a missing field of an embedded dataclass. Any stored value takes precedence.
 
-    The instance keeps the value, so a change to the value is stored once the owner is marked as changed.
+    The instance keeps the value, so a change to the value is stored once the owner is marked as changed. A
+    migration step never gets the value, because its tests with `hasattr` would then skip the instances.
     """
 
     name: str
@@ -308,8 +314,14 @@ class _EmbeddedDefault(NamedTuple):
         if _inspect(value)[1]:  # the owner is unknown, so nothing could mark it as changed
             _Refusal(cls, name, "creates a persistent object, whose changes would be lost").__get__(obj)
         _doubted.add((cls, name))
-        if _withholds(cls, name):
-            _Refusal(cls, name, "has not been called for it").__get__(obj)
+        if is_in_step():
+            raise MissingAttributeError(
+                f"the object was stored without {cls.__name__}.{name}, and a migration step gets no default for a "
+                "field of an embedded dataclass. Assign the field before reading it, or pass all missing fields "
+                "to one call of `dataclasses.replace`",
+                name=name,
+                obj=cls,
+            )
         return vars(obj).setdefault(name, value)
 
 

@@ -266,24 +266,65 @@ def test_only_a_declared_none_overrides_the_constructor(connection, define, anno
 @pytest.mark.parametrize("code", [1, 2], ids=["update", "add"])
 @pytest.mark.parametrize("stored", ["value or FALLBACK", "value"])
 @pytest.mark.parametrize(
-    ("hint", "fallback", "text", "empty"),
+    ("hint", "fallback", "text"),
     [
-        (str, "x", "code,value\n%d,", ""), (bytes, b"x", "code,value\n%d,", b""),
-        (int, 1, "code,value\n%d,", None), (list[int], [1], "code,value\n%d,", None),
-        (str, "x", '{"code": %d, "value": null}', None),
+        (str, "x", "code,value\n%d,"), (bytes, b"x", "code,value\n%d,"), (int, 1, "code,value\n%d,"),
+        (list[int], [1], "code,value\n%d,"), (str, "x", '{"code": %d, "value": null}'),
     ],
 )  # fmt: skip
 def test_an_argument_overrides_a_declaration_only_on_evidence(
-    connection, define, caplog, hint, fallback, text, empty, stored, code
+    connection, define, caplog, hint, fallback, text, stored, code
 ):
     body = f"self.code, self.value = code, {stored.replace('FALLBACK', repr(fallback))}"
     cls = define(body, "value=None", value=hint)
     members = [cls(0), cls(1, fallback)]
-    stores_none = members[0].value is None
-    is_doubtful = empty is None and not stores_none
+    is_doubtful = members[0].value is not None
     with pytest.raises(InvalidFile, match="cannot store None") if is_doubtful and code == 2 else nullcontext():
-        assert load(connection, members, text % code)[code].value == (None if stores_none else empty)
+        assert load(connection, members, text % code)[code].value is None
     assert ["add `| None`" in each for each in caplog.messages] == [True] * (is_doubtful and code == 1)
+
+
+@pytest.mark.parametrize("evidence_in", ["member", "member that the file fills", "earlier row", "later row"])
+@pytest.mark.parametrize("is_property", [False, True])
+@pytest.mark.parametrize(("hint", "empty"), [(str, None), (str, ""), (bytes, None), (bytes, b"")])
+def test_an_empty_cell_gets_what_the_constructor_stores(
+    connection, define, caplog, hint, empty, is_property, evidence_in
+):
+    cls = define(f"self.code, self.value = code, value or {empty!r}", "value=None", value=hint)
+    if is_property:
+        cls.value = property(lambda self: self._value, lambda self, value: setattr(self, "_value", value))
+    members = [cls(1, "a" if hint is str else b"a"), *([cls(2)] if "member" in evidence_in else [])]
+    rows = {"member": "1,", "member that the file fills": "2,AAAA\n1,", "earlier row": "2,\n1,"}
+    things = load(connection, members, "code,value\n" + rows.get(evidence_in, "1,\n2,"))
+    assert things[1].value == empty
+    assert "fills" in evidence_in or things[2].value == empty
+    assert empty is None or not caplog.messages
+
+
+@pytest.mark.parametrize(("empty", "other"), [(None, ""), ("", None)])
+def test_a_new_row_outweighs_a_member_with_another_empty_value(connection, define, empty, other):
+    cls = define(f"self.code, self.value = code, value or {empty!r}", "value=None", value=str)
+    members = [cls(0), cls(1, "a")]
+    members[0].value = other
+    things = load(connection, members, "code,value\n1,\n2,")
+    assert [things[code].value for code in range(3)] == [other, empty, empty]
+
+
+@pytest.mark.parametrize("stored", ["value", "value or ''", "value or 'x'"])
+def test_an_update_without_evidence_warns_and_names_a_remedy(connection, define, caplog, stored):
+    cls = define(f"self.code, self.value = code, {stored}", "value=None", value=str)
+    assert load(connection, [cls(1, "a")], "code,value\n1,")[1].value is None
+    assert ["types=" in each for each in caplog.messages] == [True]
+    things = load(connection, [cls(1, "a")], "code,value\n1,\n2,", types={"value": str})
+    assert (things[1].value, things[2].value) == ("", "")
+
+
+def test_a_new_row_takes_a_unique_value_that_the_file_clears(connection, define):
+    cls = define("self.code, self.value = code, value", "value=None", value=str)
+    things = connection.root.things = Collection(cls, key="code", unique=["value"])
+    things.update([cls(1, "a"), cls(2, "b")])
+    load_csv(things, io.StringIO("code,value\n3,a\n1,\n2,"), update=True)
+    assert [things[code].value for code in (1, 2, 3)] == [None, None, "a"]
 
 
 @pytest.mark.parametrize("arguments", ["value=None", "secret, value=None"])

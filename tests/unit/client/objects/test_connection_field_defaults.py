@@ -33,6 +33,7 @@ from raftstorage.client import Blob, ConflictError
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, dump_jsonl, each, load_csv, load_jsonl, nocase, type_check
 from raftstorage.client.migrations import StepFailed, Steps, defaults, migrate
+from raftstorage.client.objects.records import field_defaults
 from raftstorage.client.objects.records.field_defaults import FACTORY_SAMPLES
 from raftstorage.client.objects.strict import UntrackedChange
 
@@ -500,18 +501,33 @@ def test_a_persistent_subclass_ignores_the_descriptor_of_its_base(upgrade, monke
     assert not hasattr(cls.__new__(cls), "value")
 
 
-@pytest.mark.parametrize("is_in_step", [False, True])
 @pytest.mark.parametrize("is_marked", [False, True])
-def test_a_change_to_an_embedded_default_is_stored_with_its_owner(embed, is_marked, is_in_step):
+def test_a_change_to_an_embedded_default_is_stored_with_its_owner(embed, is_marked):
     def change(connection):
         first_address(connection).phones.append("1")
         if is_marked:
             mark(connection.root.garages["g0"])
 
     db = embed(list)
-    with nullcontext() if is_marked else pytest.raises((UntrackedChange, StepFailed), match="changed in place"):
-        migrate(db, once(change)) if is_in_step else db.run(change)
+    with nullcontext() if is_marked else pytest.raises(UntrackedChange, match="changed in place"):
+        db.run(change)
     assert all(sees(db, path, ["1"] * is_marked) for path in EMBEDDED_PATHS)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("factory", [list, lambda: list(ROLES)])
+@pytest.mark.parametrize("read", [repr, lambda address: address.phones, partial(replace, city="Nice")])
+def test_a_step_that_reads_a_missing_embedded_field_fails_at_once(embed, read, factory, dry_run):
+    def step(connection):
+        calls.append(mark(connection.root.garages["g0"]))
+        read(first_address(connection))
+
+    db, calls = embed(factory, "frozen"), []
+    assert sees(db, "attribute", factory())
+    before = db.storage.lastTransaction()
+    with pytest.raises(StepFailed, match=r"Address\.phones.*Assign the field before"):
+        migrate(db, once(step), dry_run=dry_run)
+    assert (len(calls), db.storage.lastTransaction()) == (1, before)
 
 
 @pytest.mark.parametrize("remedy", ["step", "load"])
@@ -692,6 +708,28 @@ def test_a_load_has_the_same_result_inside_a_step(upgrade, factory, hint, text, 
     with db.at(db.storage.lastTransaction()) as connection:
         value = connection.root.garages["g0"].value
         assert (type(value), value) == (type(expected), expected)
+
+
+@pytest.mark.parametrize("state", ["new process", "read before", "step is retried"])
+def test_a_load_in_a_step_stores_a_cell_that_equals_the_default(upgrade, monkeypatch, state):
+    def load(connection):
+        garages = connection.root.garages
+        load_csv(garages, io.StringIO("name,value\ng0,2\ng1,1"), update=True, types={"value": int})
+        assert state != "step is retried" or garages["g2"].value == 1
+
+    def fill_missing(connection):
+        for garage in connection.root.garages:
+            garage.value = getattr(garage, "value", "filled")
+
+    db = upgrade(3, value=lambda: 1)
+    if state == "new process":
+        monkeypatch.setattr(field_defaults, "_doubted", set())
+        define(monkeypatch, value=lambda: 1)  # a class whose factory has not been examined
+        db = open_database(db.storage)
+    elif state == "read before":
+        assert read_stored(db, "value") == [1] * 3
+    migrate(db, once(load, fill_missing))
+    assert read_stored(db, "value") == [2, 1, "filled"]
 
 
 @pytest.mark.parametrize("is_last", [False, True])
