@@ -17,7 +17,7 @@ from raftstorage.client.storage.guards import (
     veto_later_changes,
 )
 from raftstorage.proto.tids import Z64
-from transaction.interfaces import ISynchronizer, TransientError
+from transaction.interfaces import ISynchronizer, NoTransaction, TransientError
 from zope.interface import implementer
 
 from ..zodb import POSException, blob
@@ -488,10 +488,9 @@ class Connection:
         if self.is_changing():
             if may_interrupt_change(error, obj):
                 veto_commit(self.transaction_manager.get(), error, what, self.cache.minimize)
-        elif is_transient(error) and not isinstance(error, NotLoaded):
-            manager = self.transaction_manager
-            if not self.is_historical and (manager._txn is not None or not manager.explicit):
-                veto_later_changes(manager.get(), error, what)
+        elif is_transient(error) and not isinstance(error, NotLoaded) and not self.is_historical:
+            with contextlib.suppress(NoTransaction):  # an explicit manager is between transactions
+                veto_later_changes(self.transaction_manager.get(), error, what)
 
     def is_changing(self) -> bool:
         """Return whether a change may be in progress, so that a failed load could leave it half done."""

@@ -269,6 +269,11 @@ def _guarded_call(
     return function(*arguments)
 
 
+def _unwrap_manager(manager: Any) -> Any:
+    """Return the calling thread's own manager for `transaction.manager`, and any other manager unchanged."""
+    return manager.manager if isinstance(manager, transaction.ThreadTransactionManager) else manager
+
+
 class UntrackedChange(POSException.POSError):
     """An object was changed in a way that persistence does not detect, so the change could be lost.
 
@@ -294,7 +299,7 @@ class StrictChecker:
 
     def close(self) -> None:
         """Discard the transaction that was begun only for the commit hook, if no connection uses it any more."""
-        manager, begun = self._connection.transaction_manager, self._implicit_transaction
+        manager, begun = _unwrap_manager(self._connection.transaction_manager), self._implicit_transaction
         if begun is not None and manager._txn is begun and not (begun._resources or manager.registeredSynchs()):
             manager.free(begun)
 
@@ -330,7 +335,7 @@ class StrictChecker:
         if not self._has_commit_hook:
             with suppress(NoTransaction):  # the connection is being read outside a transaction
                 manager = self._connection.transaction_manager
-                is_new = manager._txn is None
+                is_new = getattr(_unwrap_manager(manager), "_txn", True) is None  # other managers may lack `_txn`
                 begun = manager.get()
                 self._implicit_transaction = begun if is_new else None
                 # Register the check from within a hook so that it runs last: other hooks may mark objects as

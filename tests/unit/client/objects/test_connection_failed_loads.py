@@ -21,7 +21,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ChangeInterrupted, ClientDisconnected, ClientStorage, POSKeyError, ReadConflictError
 from raftstorage.client import open as open_database
 from raftstorage.proto.records import references
-from transaction.interfaces import DoomedTransaction, TransientError
+from transaction.interfaces import DoomedTransaction, ITransactionManager, TransientError
 
 from tests.unit.client.objects.sample_classes import Car
 
@@ -295,3 +295,49 @@ def test_change_that_was_not_yet_registered_is_discarded(client: Client) -> None
         client.manager.commit()
     client.manager.abort()
     assert root["bag"].names == []
+
+
+class DelegatingManager:
+    """A transaction manager that offers only the public interface."""
+
+    def __init__(self):
+        self._manager = transaction.TransactionManager()
+
+    def __getattr__(self, name):
+        if name not in ITransactionManager:
+            raise AttributeError(name)
+        return getattr(self._manager, name)
+
+
+MANAGERS = {
+    "default": lambda: None,
+    "thread-local": lambda: transaction.manager,
+    "own": transaction.TransactionManager,
+    "explicit": lambda: transaction.TransactionManager(explicit=True),
+    "delegating": DelegatingManager,
+}
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("kind", MANAGERS)
+def test_failed_load_raises_its_own_error_with_every_manager(db_address, kind, strict):
+    storage = ClientStorage(db_address, cache_size=0, read_ahead=0)
+    loads = FlakyLoads(storage, random.Random(7))
+    with open_database(storage, strict=strict) as db:
+        db.run(lambda connection: connection.root().update(car=Car("Herbie")))
+        with db.connect(MANAGERS[kind]()) as connection:
+            manager = connection.transaction_manager
+            connection.cache.minimize()
+            car = connection.root["car"]
+            for has_begun in False, True:
+                if has_begun:
+                    manager.begin()
+                loads.failing = 1
+                with pytest.raises(ClientDisconnected):
+                    getattr(car, "name", "unknown")
+            loads.failing = 0
+            car.name = "unknown"
+            with pytest.raises(ChangeInterrupted):
+                manager.commit()
+            manager.abort()
+            assert car.name == "Herbie"
